@@ -1,6 +1,9 @@
 """Attaching a partition fires no trigger, so no move copies its rows afterward. None may erase them."""
 
+import re
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 from harness.pg_case import PostgresCase, Shard
@@ -12,6 +15,7 @@ SCHEMA = """CREATE TABLE readings (tenant_id int, month int, parent int, PRIMARY
     CREATE TABLE first PARTITION OF readings FOR VALUES IN (1);
     CREATE TABLE later PARTITION OF readings FOR VALUES IN (2, 3) PARTITION BY LIST (month);
     CREATE TABLE second PARTITION OF later FOR VALUES IN (2);"""
+MODULO = 'slot_function = "modulo"'
 SEED = "INSERT INTO readings VALUES (0, 1), (1, 1), (0, 2), (1, 2)"
 LOAD = f"""CREATE TABLE third (LIKE readings); ALTER TABLE third OWNER TO {MOVER};
     INSERT INTO third VALUES (0, 3), (1, 3)"""
@@ -19,9 +23,13 @@ ATTACH_THIRD = "ALTER TABLE later ATTACH PARTITION third FOR VALUES IN (3)"
 DETACH_LATER = "ALTER TABLE readings DETACH PARTITION later"
 ATTACH_LATER = "ALTER TABLE readings ATTACH PARTITION later FOR VALUES IN (2, 3)"
 # Tenant 4 is in slot 0 too.
-RELOAD = f"{DETACH_LATER}; INSERT INTO second VALUES (4, 2); {ATTACH_LATER}"
+REFILL = f"INSERT INTO second VALUES (4, 2); {ATTACH_LATER}"
+RELOAD = f"{DETACH_LATER}; {REFILL}"
 RELOADED = "SELECT tenant_id, month FROM readings WHERE tenant_id = 4"
 UNCOPIED = "partition public.{} has rows of slot 0 that no move has copied"
+# Leaves a shard as a mover of 0.5.0 would.
+FORGET = "DELETE FROM annulus.changes WHERE slot < 0"
+NO_RECORD = "table public.readings has old rows of slot .*no record"
 
 
 def months(shard: Shard, table: str = "readings") -> list[int]:
@@ -38,12 +46,39 @@ class AttachedPartitions(PostgresCase):
     def start(self, schema: str = SCHEMA) -> None:
         self.source = self.add_shard(schema + SEED, self.version)
         self.target = self.add_shard(schema, self.version)
-        self.write_tables(["readings"], 'slot_function = "modulo"')
+        self.write_tables(["readings"], MODULO)
         self.install()
         self.bootstrap(self.source)
 
     def step(self, name: str, code: int = 0) -> str:
         return self.task(name, self.source, self.target, [0], code)
+
+    def refuse_deletion(self, copy: Shard, owner: Shard) -> None:
+        error = self.task("delete", copy, owner, [0], 1)
+        self.assertIn(UNCOPIED.format("second"), error)
+        self.assertEqual(copy.sql(RELOADED), [(4, 2)])
+
+    @contextmanager
+    def slow_reload(self, shard: Shard) -> Iterator[None]:
+        """The attachment is older than whatever happens meanwhile, but commits afterward."""
+        for member in self.source, self.target:
+            member.sql(DETACH_LATER)
+        self.write_tables(["readings"], f'{MODULO}\n[[local]]\nname = "later"')
+        with shard.connect() as loader, loader.transaction():
+            loader.execute(REFILL)
+            yield
+        self.write_tables(["readings"], MODULO)
+
+    def restore_source(self) -> None:
+        restored = self.add_shard("", self.version)
+        restored.psql(self.source.dump())
+        self.grant()
+        restored.name = self.source.name
+        self.source = restored
+
+    def apply_remedy(self, message: str) -> None:
+        [statement] = re.findall("`(UPDATE .*?)`", message)
+        self.source.sql(statement, user=MOVER)
 
     def test_a_new_partition_keeps_the_rows_that_missed_their_move(self) -> None:
         self.start()
@@ -70,6 +105,94 @@ class AttachedPartitions(PostgresCase):
         error = self.task("copy", self.target, self.source, [0], 1)
         self.assertIn(UNCOPIED.format("second"), error)
         self.assertEqual(self.source.sql(RELOADED), [(4, 2)])
+
+    def test_the_printed_remedy_gives_up_only_the_named_partition(self) -> None:
+        self.start()
+        self.move(self.source, self.target, [0])
+        self.source.sql(f"""{DETACH_LATER}; {ATTACH_LATER};
+            ALTER TABLE readings DETACH PARTITION first;
+            ALTER TABLE readings ATTACH PARTITION first FOR VALUES IN (1)""")
+        for partition in "first", "second":
+            error = self.step("delete", 1)
+            self.assertIn(UNCOPIED.format(partition), error)
+            self.apply_remedy(error)
+        self.step("delete")
+        self.assertEqual(months(self.source), [])
+        self.assertEqual(self.source.sql("TABLE annulus.changes"), [])
+
+    def test_a_reload_that_outlasts_the_move_keeps_its_rows(self) -> None:
+        self.start()
+        with self.slow_reload(self.source):
+            self.move(self.source, self.target, [0])
+        self.refuse_deletion(self.source, self.target)
+
+    def test_a_canceled_copy_keeps_the_rows_of_a_reloaded_partition(self) -> None:
+        self.start()
+        with self.slow_reload(self.target):
+            self.step("copy")
+        self.step("cancel")
+        self.refuse_deletion(self.target, self.source)
+
+    def test_a_slot_that_left_in_a_recovery_keeps_reloaded_rows(self) -> None:
+        self.start()
+        with self.slow_reload(self.source):
+            self.task("activate", None, self.source, [1, 2, 3], origin="recovery")
+        self.task("activate", None, self.target, [0], origin="recovery")
+        self.refuse_deletion(self.source, self.target)
+
+    def test_a_copy_without_a_record_keeps_reloaded_rows_and_reports_the_rest(
+        self,
+    ) -> None:
+        self.start()
+        self.source.sql(f"{DETACH_LATER}; {ATTACH_LATER}")
+        self.move(self.source, self.target, [0, 1])
+        self.source.sql(FORGET)
+        self.assertRegex(self.task("delete", self.source, self.target, [1]), NO_RECORD)
+        self.source.sql(RELOAD)
+        self.refuse_deletion(self.source, self.target)
+
+    @pytest.mark.long
+    def test_the_activation_of_an_older_fence_hides_no_reload(self) -> None:
+        self.start()
+        for name in "copy", "catch_up", "fence":
+            self.step(name)
+        self.source.sql(f"{FORGET}; {RELOAD}")
+        self.step("activate")
+        self.refuse_deletion(self.source, self.target)
+
+    @pytest.mark.long
+    def test_a_restored_shard_keeps_reloaded_rows(self) -> None:
+        self.start()
+        self.move(self.source, self.target, [0])
+        self.restore_source()
+        self.source.sql(RELOAD)
+        self.refuse_deletion(self.source, self.target)
+
+    def test_a_refusal_outlasts_a_restore(self) -> None:
+        self.start()
+        self.move(self.source, self.target, [0])
+        self.source.sql(RELOAD)
+        self.refuse_deletion(self.source, self.target)
+        self.restore_source()
+        self.apply_remedy(self.step("delete", 1))
+        self.refuse_deletion(self.source, self.target)
+
+    @pytest.mark.long
+    def test_a_canceled_copy_is_erased_from_a_partition_that_it_gained(self) -> None:
+        self.start()
+        self.step("copy")
+        for shard in self.source, self.target:
+            shard.sql(f"{LOAD}; DELETE FROM third; {ATTACH_THIRD}")
+        self.install()
+        self.source.sql("INSERT INTO readings VALUES (0, 3)")
+        self.step("catch_up")
+        self.step("fence")
+        self.assertEqual(months(self.target), [1, 2, 3])
+        self.step("cancel")
+        self.assertNotRegex(
+            self.task("delete", self.target, self.source, [0]), NO_RECORD
+        )
+        self.assertEqual(months(self.target), [])
 
     def delete_beside(self, migration: str) -> str:
         """Runs the migration after the deletion has read the catalog, and returns the deletion's error."""
@@ -140,12 +263,9 @@ class AttachedPartitions(PostgresCase):
         self.source.sql("VACUUM (FULL, FREEZE) readings, pg_inherits, pg_constraint")
         self.postgres("install", self.source)
         self.step("delete")
-        restored = self.add_shard("", self.version)
-        restored.psql(self.source.dump())
-        self.grant()
-        restored.name = self.source.name
-        self.task("delete", restored, self.target, [1])
-        self.assertEqual(restored.sql("TABLE readings"), [])
+        self.restore_source()
+        self.assertRegex(self.task("delete", self.source, self.target, [1]), NO_RECORD)
+        self.assertEqual(self.source.sql("TABLE readings"), [])
 
     @pytest.mark.long
     def test_the_audit_reports_the_rows_before_their_deletion_is_due(self) -> None:
@@ -157,8 +277,12 @@ class AttachedPartitions(PostgresCase):
         self.start_ring()
         self.change("join", self.target)
         self.settle()
+        self.source.sql(FORGET)
+        self.expect(f"store_notice.*db1.*{NO_RECORD}")
         self.source.sql(f"{DETACH_LATER}; {ATTACH_LATER}")
         self.expect("CRITICAL store_diverged.*db1.*partition public.second has rows")
+        self.apply_remedy(self.health())
+        self.finish_deletions()
 
 
 @pytest.mark.long

@@ -29,7 +29,6 @@ CREATE TABLE IF NOT EXISTS annulus.slots (
     to_address text,
     epoch bigint,
     -- The token of the fence that completed a staged copy, or the position of an unfinished one.
-    -- On a move's source, the partitions that it has copied.
     completed_by text,
     -- Whether this copy served beside the slot's owner. It may have writes that the owner lacks, so no
     -- task erases it until the ring is recovered.
@@ -47,6 +46,7 @@ CREATE TABLE IF NOT EXISTS annulus.versions (
 
 -- The primary keys that were written in tracked slots. The ID only gives the table a replica identity.
 -- A sequence would change the writer's lastval(), and random() the values after its setseed().
+-- Negative slot numbers hold the mover's records of the partitions that it has copied.
 CREATE TABLE IF NOT EXISTS annulus.changes (
     slot integer NOT NULL,
     id bigint DEFAULT uuid_hash_extended(gen_random_uuid(), 0),

@@ -10,7 +10,7 @@ use super::{
 use crate::{Connection, Error, TablesFile, catalog::Table, error::At as _, notices};
 
 /// What to do about a partition's rows that have missed their slot's move.
-pub(crate) const UNCOPIED_ROWS_FIX: &str = "detach the partition, copy the rows that the slot's owner lacks, \
+const UNCOPIED_ROWS_FIX: &str = "detach the partition, copy the rows that the slot's owner lacks, \
     delete the slot's rows from the partition, and attach it again";
 
 /// `has_ring` is whether any of the command's databases is in a ring.

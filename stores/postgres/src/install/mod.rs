@@ -13,7 +13,7 @@ mod step;
 
 use std::fmt;
 
-pub(crate) use add::{UNCOPIED_ROWS_FIX, create_schema};
+pub(crate) use add::create_schema;
 pub(crate) use converge::converge;
 pub use grants::grants;
 pub(crate) use installed::{GUARD_VERSION, check_installed, guard_version, served};

@@ -8,6 +8,7 @@ use tokio::time::timeout;
 
 use super::{
     Cursor, PostgresMover, Result,
+    partitions::{forget_records_sql, keep_records_sql},
     records::{ABSENT, FENCED, RETAINED, SERVING, STAGED},
     rows::refuse_unowned_rows_sql,
     session::{Session, update},
@@ -23,14 +24,16 @@ impl PostgresMover {
     pub(super) async fn resume_source(&self, task: &Task) -> Result<Output> {
         let source = self.open(task, &task.source).await?;
         source.claim(task).await?.require(&[SERVING, FENCED])?;
-        let resume = format!("{SERVE}, completed_by = NULL");
         if task.kind == TaskKind::Cancel {
             source
-                .change(&update(&task.slots, &format!("{resume}, tracking = false")))
+                .change(&serve_sql(
+                    &task.slots,
+                    &format!("{SERVE}, tracking = false"),
+                ))
                 .await?;
             source.clear_changes().await?;
         } else {
-            source.change(&update(&task.slots, &resume)).await?;
+            source.change(&serve_sql(&task.slots, SERVE)).await?;
         }
         Ok(Output::default())
     }
@@ -139,20 +142,26 @@ fn activation_sql(task: &Task) -> String {
     } = task.token;
     let activation =
         format!("activation_generation = {generation}, activation_counter = {counter}");
-    update(
+    serve_sql(
         &task.slots,
         &format!("{SERVE}, tracking = false, {activation}"),
     )
 }
 
-pub(super) fn retention_sql(task: &Task, slots: &[u32]) -> String {
-    update(
-        slots,
-        &format!(
-            "state = 'retained', tracking = false, epoch = {}",
-            task.epoch
-        ),
+fn serve_sql(slots: &[u32], assignments: &str) -> String {
+    format!(
+        "{}; {}",
+        forget_records_sql(slots),
+        update(slots, assignments)
     )
+}
+
+pub(super) fn retention_sql(task: &Task, slots: &[u32]) -> String {
+    let retain = format!(
+        "state = 'retained', tracking = false, epoch = {}",
+        task.epoch
+    );
+    format!("{}; {}", keep_records_sql(slots), update(slots, &retain))
 }
 
 /// Runs a step that a later task makes up for if it fails.

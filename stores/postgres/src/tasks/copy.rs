@@ -17,10 +17,11 @@ use super::{
     Cursor, PostgresMover, Result,
     activate::best_effort,
     changes::{Copied, replay_failure},
+    erase::STAGE,
     locks::SlotChange,
     order::Step,
     pair::Pair,
-    partitions::stage_sql,
+    partitions::record_sql,
     position::Position,
     records::{NOT_SERVING, Records, SERVING},
     references,
@@ -232,14 +233,12 @@ impl PostgresMover {
             task,
             "starting from the first row, after erasing any earlier copy".to_owned(),
         );
-        target
-            .refuse_uncopied_rows(tables, &claimed.incoming)
+        self.erase(&self.config, target, tables, &claimed.incoming)
             .await?;
         let empty = refuse_unowned_rows_sql(tables, &task.slots);
+        let (record, stage) = (record_sql(&task.slots, tables), update(&task.slots, STAGE));
         target
-            .change(&format!("{empty}; {}", update(&task.slots, &stage_sql())))
-            .await?;
-        self.erase(&self.config, target, tables, &claimed.incoming)
+            .change(&format!("{empty}; {record}; {stage}"))
             .await?;
         self.require_room(target, self.estimate(&task.slots).await)
             .await?;

@@ -7,7 +7,7 @@ use annulus_mover::{Output, Task, TaskError};
 use super::{
     PostgresMover, Result,
     order::Step,
-    partitions::{if_still_attached, stage_sql},
+    partitions::{Provenance, forget_records_sql, if_still_attached, keep_records_sql},
     records::{FENCED, NOT_SERVING, RETAINED, Records, SERVING, STAGED},
     rows::{Selection, refuse_unowned_rows_sql},
     session::{Session, USE_INDEXES, update},
@@ -21,6 +21,8 @@ use crate::{
 
 const BYTES_PER_DELETE: usize = 16 << 20;
 const ROWS_PER_DELETE: usize = 5_000;
+/// The assignments that mark a copy as incomplete.
+pub(super) const STAGE: &str = "state = 'staged', tracking = false, completed_by = NULL";
 
 impl PostgresMover {
     pub(super) async fn delete(&self, task: &Task) -> Result<Output> {
@@ -34,9 +36,6 @@ impl PostgresMover {
             // In this order, the catalog has no partition that `install` has not seen.
             let catalog = Catalog::read(&session.connection, &config).await?;
             check_installed(&session.connection, &config, false).await?;
-            session
-                .refuse_uncopied_rows(&catalog.tables, &records)
-                .await?;
             session.disable_triggers().await?;
             self.yielding(
                 task,
@@ -48,7 +47,8 @@ impl PostgresMover {
             let absent = update(&task.slots, "state = 'absent', completed_by = NULL");
             session
                 .change(&format!(
-                    "{absent}; {}",
+                    "{absent}; {}; {}",
+                    forget_records_sql(&task.slots),
                     refuse_unowned_rows_sql(&catalog.tables, &copied_slots(&records))
                 ))
                 .await?;
@@ -105,8 +105,8 @@ fn copied_slots(records: &Records) -> Vec<u32> {
 }
 
 impl PostgresMover {
-    /// Erases the copies among `records`, in short transactions, and leaves them staged. The caller has run
-    /// [`Session::refuse_uncopied_rows`] on the same `tables`.
+    /// Erases the copies among `records`, in short transactions, and leaves them staged. It refuses rows that came
+    /// with a partition.
     pub(super) async fn erase(
         &self,
         config: &TablesFile,
@@ -118,7 +118,16 @@ impl PostgresMover {
         if slots.is_empty() {
             return Ok(());
         }
-        session.change(&update(slots, &stage_sql())).await?;
+        match session.provenance(tables).await? {
+            Provenance::Copied => {}
+            Provenance::Inferred(risk) => {
+                // `annulus postgres task` runs no audit, and logs only errors.
+                tracing::error!(node = session.member.node, ?slots, %risk, "erasing a copy without a record of its partitions");
+            }
+            Provenance::Uncopied(refusal) => return Err(TaskError::new(refusal)),
+        }
+        let stage = format!("{}; {}", keep_records_sql(slots), update(slots, STAGE));
+        session.change(&stage).await?;
         let occupied = occupied_leaves(session, tables, slots).await?;
         for step in session.erasure_order(config).await? {
             match step {

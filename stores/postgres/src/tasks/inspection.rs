@@ -8,7 +8,7 @@ use tokio_postgres::error::SqlState;
 use super::{
     Result,
     audit::limited,
-    partitions::UNCOPIED_ROWS,
+    partitions::Provenance,
     records::Records,
     rows::refuse_unowned_rows_sql,
     session::{Session, USE_INDEXES},
@@ -64,27 +64,30 @@ impl Inspection {
             }
         }
         let began = Instant::now();
-        let mut has_diverged = false;
-        let mut problem = None;
+        let (mut problem, mut provenance) = (None, Provenance::Copied);
         if records.is_named {
             let guard = async {
-                match check_guard(config, session, records, has_moved).await {
+                match check_guard(config, session, has_moved, &mut provenance).await {
                     Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => Ok(()),
-                    Err(error) => {
-                        has_diverged = error.code().map(SqlState::code) == Some(UNCOPIED_ROWS);
-                        Err(error.into())
-                    }
-                    Ok(()) => Ok(()),
+                    result => Ok(result?),
                 }
             };
             problem = limited(guard).await.err().map(|error| error.message);
         }
-        let notices = limited(find_notices(config, session)).await;
+        let mut notices = limited(find_notices(config, session))
+            .await
+            .unwrap_or_else(|error| vec![format!("cannot look for notices: {error}")]);
+        let has_diverged = matches!(provenance, Provenance::Uncopied(_));
+        match provenance {
+            Provenance::Copied => {}
+            Provenance::Inferred(risk) => notices.push(risk),
+            // A new partition also lacks a trigger, which must not hide this.
+            Provenance::Uncopied(refusal) => problem = Some(refusal),
+        }
         Self {
             problem,
             has_diverged,
-            notices: notices
-                .unwrap_or_else(|error| vec![format!("cannot look for notices: {error}")]),
+            notices,
             subject,
             ended: Instant::now(),
             took: began.elapsed(),
@@ -95,18 +98,15 @@ impl Inspection {
 async fn check_guard(
     config: &TablesFile,
     session: &Session,
-    records: &Records,
     has_moved: bool,
+    provenance: &mut Provenance,
 ) -> Result<(), Error> {
     let db = &session.connection;
     // A longer wait could deadlock with a migration.
     session.run("SET lock_timeout = '20ms'").await?;
     let catalog = Catalog::read(db, config).await;
-    // A new partition also lacks a trigger, which would hide this.
     if let Ok(catalog) = &catalog {
-        session
-            .refuse_uncopied_rows(&catalog.tables, records)
-            .await?;
+        *provenance = session.provenance(&catalog.tables).await?;
     }
     check_installed(db, config, has_moved && !config.allow_unenforced).await?;
     let misplaced = refuse_unowned_rows_sql(&catalog?.tables, &session.slots);

@@ -68,7 +68,7 @@ impl<'a> Pair<'a> {
             mover.catalogs.clear().await;
         }
         let (catalog, lacking) = checked?;
-        Ok(Self {
+        Self {
             config,
             source,
             target,
@@ -76,7 +76,16 @@ impl<'a> Pair<'a> {
             references: Reference::read(target, config).await?,
             lacking,
             stamps: stamps?.into(),
-        })
+        }
+        .with_recorded_partitions()
+        .await
+    }
+
+    async fn with_recorded_partitions(self) -> Result<Self> {
+        if self.catalog.tables.iter().any(|table| table.partitioned) {
+            self.target.record_new_partitions(self.config).await?;
+        }
+        Ok(self)
     }
 
     /// No move starts or switches until the target has all of the source's constraints.
@@ -97,7 +106,7 @@ impl<'a> Pair<'a> {
                 .is_ok_and(|now| stamps == <[String; 2]>::from(now))
         {
             target.disable_triggers().await?;
-            return Ok(Self {
+            return Self {
                 config,
                 source,
                 target,
@@ -105,7 +114,9 @@ impl<'a> Pair<'a> {
                 references,
                 stamps,
                 lacking: Vec::new(),
-            });
+            }
+            .with_recorded_partitions()
+            .await;
         }
         Self::check(mover, source, target).await
     }

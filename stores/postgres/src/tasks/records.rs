@@ -24,7 +24,6 @@ pub(super) struct Record {
     pub state: String,
     pub tracking: bool,
     /// The token of the fence that completed a staged copy, or the position of an unfinished one.
-    /// On a move's source, the partitions that it has copied.
     pub completed_by: Option<String>,
     /// Whether this copy served beside the slot's owner.
     pub contested: bool,
