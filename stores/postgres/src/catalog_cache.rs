@@ -35,10 +35,8 @@ impl CatalogCache {
 }
 
 pub(crate) async fn fingerprint(db: &Connection) -> Result<String, Error> {
-    let row = db
-        .query_typed_one(include_str!("../sql/fingerprint.sql"), &[])
-        .await;
-    Ok(row.at(db.address())?.get(0))
+    let query = include_str!("../sql/fingerprint.sql");
+    Ok(db.query_prepared(query, &[]).await?[0].get(0))
 }
 
 impl Connection {

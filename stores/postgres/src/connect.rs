@@ -17,6 +17,7 @@ use crate::{
     Config, Error, TablesFile, TlsMode,
     catalog_cache::Answers,
     error::{At as _, describe},
+    prepared::Statements,
     repair::EVERY_SLOT,
 };
 
@@ -86,6 +87,7 @@ pub struct Connection {
     address: String,
     driver: JoinHandle<()>,
     pub(crate) answers: OnceLock<Answers>,
+    pub(crate) statements: Statements,
 }
 
 impl Connection {
@@ -185,6 +187,7 @@ async fn open(config: &TablesFile, address: &str) -> Result<Connection, Error> {
         address: address.to_owned(),
         driver,
         answers: OnceLock::new(),
+        statements: Statements::default(),
     };
     connection.start_session().await?;
     if config.is_for_tests {

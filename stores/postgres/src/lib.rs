@@ -8,6 +8,7 @@ mod connect;
 mod error;
 mod install;
 mod notices;
+mod prepared;
 mod quote;
 mod repair;
 mod requirements;

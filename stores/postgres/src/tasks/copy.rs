@@ -235,7 +235,8 @@ impl PostgresMover {
         );
         self.erase(&self.config, target, tables, &claimed.incoming)
             .await?;
-        let empty = refuse_unowned_rows_sql(tables, &task.slots);
+        let occupied = target.occupied_tables(tables, &task.slots).await?;
+        let empty = refuse_unowned_rows_sql(&occupied, &task.slots);
         let (record, stage) = (record_sql(&task.slots, tables), update(&task.slots, STAGE));
         target
             .change(&format!("{empty}; {record}; {stage}"))

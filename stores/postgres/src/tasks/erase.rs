@@ -6,11 +6,12 @@ use annulus_mover::{Output, Task, TaskError};
 
 use super::{
     PostgresMover, Result,
+    idle::Purpose,
     order::Step,
     partitions::{Provenance, forget_records_sql, if_still_attached, keep_records_sql},
     records::{FENCED, NOT_SERVING, RETAINED, Records, SERVING, STAGED},
     rows::{Selection, refuse_unowned_rows_sql},
-    session::{Session, USE_INDEXES, update},
+    session::{Session, update},
 };
 use crate::{
     TablesFile,
@@ -26,7 +27,9 @@ pub(super) const STAGE: &str = "state = 'staged', tracking = false, completed_by
 
 impl PostgresMover {
     pub(super) async fn delete(&self, task: &Task) -> Result<Output> {
-        let session = self.open(task, &task.source).await?;
+        let session = self
+            .open_for(Purpose::WriteRows, task, &task.source)
+            .await?;
         let records = session.claim(task).await?;
         records.require(NOT_SERVING)?;
         self.require_owners(task, &records).await?;
@@ -44,15 +47,18 @@ impl PostgresMover {
             )
             .await?;
             // A partition that was attached or renamed meanwhile may have been passed over.
+            let slots = copied_slots(&records);
+            let occupied = session.occupied_tables(&catalog.tables, &slots).await?;
             let absent = update(&task.slots, "state = 'absent', completed_by = NULL");
             session
                 .change(&format!(
                     "{absent}; {}; {}",
                     forget_records_sql(&task.slots),
-                    refuse_unowned_rows_sql(&catalog.tables, &copied_slots(&records))
+                    refuse_unowned_rows_sql(&occupied, &slots)
                 ))
                 .await?;
         }
+        self.idle.keep(session.connection).await;
         Ok(Output::default())
     }
 
@@ -228,23 +234,10 @@ async fn occupied_leaves<'a>(
     let leaves = tables
         .iter()
         .flat_map(|table| table.leaves.iter().map(move |leaf| (table, leaf)));
-    let probes = leaves.map(|(table, leaf)| {
-        format!(
-            "EXISTS ({})",
-            Selection::in_leaf(table, leaf, slots).select_sql("")
-        )
-    });
-    let query = format!(
-        "SELECT ARRAY[{}]::boolean[]",
-        Vec::from_iter(probes).join(", ")
-    );
-    session.run(&format!("BEGIN; {USE_INDEXES}")).await?;
-    let mut has_rows = session
-        .row(&query)
-        .await?
-        .get::<_, Vec<bool>>(0)
-        .into_iter();
-    session.run("COMMIT").await?;
+    let selections: Vec<_> = leaves
+        .map(|(table, leaf)| Selection::leaf_of_parameter(table, leaf))
+        .collect();
+    let mut has_rows = session.have_rows(&selections, slots).await?.into_iter();
     let occupied = tables
         .iter()
         .map(|it| Vec::from_iter(it.leaves.iter().filter(|_| has_rows.next() == Some(true))));

@@ -6,21 +6,33 @@ use std::{
     time::Duration,
 };
 
+use futures::future::try_join;
 use tokio::{
     sync::Mutex,
     time::{Instant, sleep, timeout},
 };
 use tokio_postgres::SimpleQueryMessage;
 
-use crate::Connection;
+use crate::{Connection, error::At as _};
 
 const MAX_IDLE: Duration = Duration::from_secs(2);
 /// A connection that takes longer to answer is closed.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A session keeps its replication origin for life. The timestamps differ within a transaction.
+/// `RESET ALL` would change `session_replication_role`, and that discards every cached plan.
 const RESET: &str = "
     SELECT current_setting('annulus.origin', true) IS DISTINCT FROM 'on' AND now() = statement_timestamp();
-    RESET ALL";
+    SELECT count(set_config(name, NULL, false)) FROM pg_settings
+    WHERE source = 'session' AND name <> 'session_replication_role';
+    RESET annulus.mover";
+
+/// What a task does on a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// It turns triggers off to write tenants' rows, so they may be off already.
+    WriteRows,
+    Other,
+}
 
 /// The connections, each with the time at which its task ended.
 #[derive(Debug, Default)]
@@ -51,13 +63,21 @@ impl IdleConnections {
     }
 
     /// Returns a connection that is as good as a new login.
-    pub async fn take(&self, address: &str) -> Option<Connection> {
+    pub async fn take(&self, address: &str, purpose: Purpose) -> Option<Connection> {
         let connection = {
             let mut idle = self.0.lock().await;
             let newest = idle.iter().rposition(|(_, it)| it.address() == address)?;
             idle.remove(newest).1
         };
-        let started = timeout(RESPONSE_TIMEOUT, connection.start_session()).await;
-        matches!(started, Ok(Ok(()))).then_some(connection)
+        let enable_triggers = async {
+            if purpose == Purpose::WriteRows {
+                return Ok(());
+            }
+            let reset = connection.batch_execute("RESET session_replication_role");
+            reset.await.at(address)
+        };
+        let start = try_join(connection.start_session(), enable_triggers);
+        let started = timeout(RESPONSE_TIMEOUT, start).await;
+        matches!(started, Ok(Ok(_))).then_some(connection)
     }
 }

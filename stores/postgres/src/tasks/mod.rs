@@ -37,7 +37,7 @@ use futures::FutureExt as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
-use self::{progress::Progress, session::Session, throttle::Throttle};
+use self::{idle::Purpose, progress::Progress, session::Session, throttle::Throttle};
 use crate::{Config, Error, SlotFunction, TablesFile, catalog_cache::CatalogCache};
 
 type Result<T = (), E = TaskError> = std::result::Result<T, E>;
@@ -51,6 +51,7 @@ pub struct PostgresMover {
     fenced_target: Mutex<Option<Session>>,
     audits: Mutex<audit::Memory>,
     catalogs: CatalogCache,
+    passed_stamps: pair::PassedStamps,
     idle: idle::IdleConnections,
     progress: Progress,
     /// What the last estimate found amiss in the tables file.
@@ -84,6 +85,7 @@ impl PostgresMover {
             throttle: Throttle::new(bytes_per_second),
             audits: Mutex::default(),
             catalogs: CatalogCache::default(),
+            passed_stamps: pair::PassedStamps::default(),
             idle: idle::IdleConnections::default(),
             progress: Progress::default(),
             notices: Mutex::default(),
@@ -94,13 +96,22 @@ impl PostgresMover {
     }
 
     async fn open(&self, task: &Task, member: &Option<Member>) -> Result<Session> {
+        self.open_for(Purpose::Other, task, member).await
+    }
+
+    async fn open_for(
+        &self,
+        purpose: Purpose,
+        task: &Task,
+        member: &Option<Member>,
+    ) -> Result<Session> {
         let member = member.as_ref().ok_or_else(|| {
             TaskError::new(format!(
                 "the {} task lacks a source or target: PostgreSQL rings need rf 1",
                 task.kind
             ))
         })?;
-        Ok(match self.idle.take(&member.address).await {
+        Ok(match self.idle.take(&member.address, purpose).await {
             Some(connection) => Session::attach(&self.config, connection, task, member).await?,
             None => Session::open(&self.config, task, member).await?,
         })

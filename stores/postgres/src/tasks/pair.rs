@@ -1,9 +1,11 @@
 //! A move's source and target, once both are known to meet the requirements.
 
+use std::{collections::BTreeMap, sync::Arc};
+
 use annulus_mover::TaskError;
-use futures::future::join;
-use tokio::try_join;
-use tokio_postgres::types::Type;
+use futures::{FutureExt as _, future::join};
+use tokio::{sync::Mutex, try_join};
+use tokio_postgres::Row;
 
 use super::{
     PostgresMover, Result, copy_again,
@@ -12,9 +14,8 @@ use super::{
     session::{Session, USE_INDEXES},
 };
 use crate::{
-    Error, Problem, TableConfig, TablesFile,
+    Connection, Error, Problem, TableConfig, TablesFile,
     catalog::{Catalog, Column},
-    error::At as _,
     install::check_installed,
     requirements,
 };
@@ -26,6 +27,33 @@ const RESERVE_SPACE: &str = "SET LOCAL work_mem = '64kB';
 
 /// The stamps, catalog and references of two members that met the requirements.
 pub(super) type Checked = ([String; 2], Catalog, Vec<Reference>);
+
+/// For each source and target address, the stamps that last passed a check.
+#[derive(Debug, Default)]
+pub(super) struct PassedStamps(Mutex<BTreeMap<[String; 2], Arc<Mutex<Stamps>>>>);
+
+type Stamps = Option<(String, String)>;
+
+impl PassedStamps {
+    /// Runs `check`. The first check of new stamps fills the caches, so the other moves of these members wait for it.
+    async fn run<T>(
+        &self,
+        members: [&Connection; 2],
+        stamps: Stamps,
+        check: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let addresses = members.map(|member| member.address().to_owned());
+        let passed = Arc::clone(self.0.lock().await.entry(addresses).or_default());
+        let mut passed = passed.lock().await;
+        if *passed == stamps {
+            drop(passed);
+            return check.await;
+        }
+        let checked = check.await?;
+        *passed = stamps;
+        Ok(checked)
+    }
+}
 
 pub(super) struct Pair<'a> {
     pub config: &'a TablesFile,
@@ -59,15 +87,18 @@ impl<'a> Pair<'a> {
             try_join!(
                 check_installed(members[0], config, enforced),
                 check_installed(members[1], config, enforced),
-                target.disable_triggers(),
             )?;
             Ok::<_, Error>(catalog)
         };
-        let checked = checks.await;
+        let checked = mover
+            .passed_stamps
+            .run(members, stamps.as_ref().ok().cloned(), checks.boxed())
+            .await;
         if checked.is_err() {
             mover.catalogs.clear().await;
         }
         let (catalog, lacking) = checked?;
+        target.disable_triggers().await?;
         Self {
             config,
             source,
@@ -185,6 +216,35 @@ impl<'a> Pair<'a> {
     /// Asks for a new copy unless both members have equal rows.
     pub async fn verify(&self, selections: &[Selection<'_>]) -> Result {
         let digests = self.digests(selections, Column::is_compared).await?;
+        self.require_equal(selections, digests).await
+    }
+
+    /// The same for every row of the move, with plans that serve later moves too. Returns each table's number of rows.
+    pub async fn verify_everything(&self) -> Result<Vec<i64>> {
+        let queries: Vec<String> = self
+            .catalog
+            .tables
+            .iter()
+            .map(|table| Selection::of_parameter(table).count_and_digest_sql(Column::is_compared))
+            .collect();
+        let (expected, found) = try_join!(
+            read_digests(self.source, &queries),
+            read_digests(self.target, &queries)
+        )?;
+        let digests = expected
+            .iter()
+            .zip(&found)
+            .map(|(expected, found)| [expected.get(1), found.get(1)])
+            .collect();
+        self.require_equal(&self.everything(), digests).await?;
+        Ok(found.iter().map(|row| row.get(0)).collect())
+    }
+
+    async fn require_equal(
+        &self,
+        selections: &[Selection<'_>],
+        digests: Vec<[String; 2]>,
+    ) -> Result {
         for (selection, [expected, found]) in selections.iter().zip(digests) {
             if expected != found {
                 self.refuse_lasting_difference(selection).await?;
@@ -239,15 +299,30 @@ impl<'a> Pair<'a> {
     }
 }
 
+/// A plan that serves any slots cannot know their size. A bitmap scan reads each page once, so it suits every size.
+async fn read_digests(session: &Session, queries: &[String]) -> Result<Vec<Row>, Error> {
+    session
+        .run("SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_indexscan = off")
+        .await?;
+    let rows = session
+        .connection
+        .query_each_prepared(queries, &session.slots)
+        .await?;
+    session
+        .run("SET LOCAL plan_cache_mode = DEFAULT; SET LOCAL enable_indexscan = DEFAULT")
+        .await?;
+    Ok(rows)
+}
+
 pub(super) fn names(config: &TablesFile) -> Vec<String> {
     config.tables.iter().map(TableConfig::sql).collect()
 }
 
 async fn stamp(config: &TablesFile, session: &Session) -> Result<String, Error> {
     let names = names(config);
-    let row = session
+    let rows = session
         .connection
-        .query_typed_one(include_str!("stamp.sql"), &[(&names, Type::TEXT_ARRAY)])
-        .await;
-    Ok(row.at(&session.member.address)?.get(0))
+        .query_prepared(include_str!("stamp.sql"), &[&names])
+        .await?;
+    Ok(rows[0].get(0))
 }

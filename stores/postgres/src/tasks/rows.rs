@@ -1,7 +1,8 @@
 //! Selects rows of a table, in order to copy, compare or delete them.
 
-use super::session::{array, block};
+use super::session::{Session, array, block};
 use crate::{
+    Error,
     catalog::{Column, Leaf, Table},
     quote::{ident, literal},
 };
@@ -28,6 +29,21 @@ impl<'a> Selection<'a> {
             relation: table.sql(),
             lookups: None,
             condition: format!("{} = ANY ({})", table.slot_sql(), array(slots)),
+        }
+    }
+
+    /// The rows of the slots in `$1`.
+    pub fn of_parameter(table: &'a Table) -> Self {
+        Self {
+            condition: format!("{} = ANY ($1)", table.slot_sql()),
+            ..Self::whole(table, &[])
+        }
+    }
+
+    pub fn leaf_of_parameter(table: &'a Table, leaf: &Leaf) -> Self {
+        Self {
+            relation: leaf.name.clone(),
+            ..Self::of_parameter(table)
         }
     }
 
@@ -109,6 +125,15 @@ impl<'a> Selection<'a> {
 
     /// A subquery that counts the rows and sums their 64-bit hashes, which needs no sort.
     pub fn digest_sql(&self, columns: fn(&Column) -> bool) -> String {
+        format!("({})", self.select_sql(&self.digest(columns)))
+    }
+
+    /// A query for the number of rows, and the result of [`Self::digest_sql`].
+    pub fn count_and_digest_sql(&self, columns: fn(&Column) -> bool) -> String {
+        self.select_sql(&format!("count(*), {}", self.digest(columns)))
+    }
+
+    fn digest(&self, columns: fn(&Column) -> bool) -> String {
         // Like COPY, concat() uses the type's output function. A cast of the whole row would also escape each byte.
         let texts = self
             .table
@@ -124,8 +149,7 @@ impl<'a> Selection<'a> {
             "hashtextextended(hash_array_extended(ARRAY[{}], 0)::text, 0)",
             Vec::from_iter(texts).join(", ")
         );
-        let digest = format!("concat(count(*), ' rows', ' with digest ' || sum({hash}))");
-        format!("({})", self.select_sql(&digest))
+        format!("concat(count(*), ' rows', ' with digest ' || sum({hash}))")
     }
 }
 
@@ -166,6 +190,39 @@ fn key_lookup_sql(table: &Table) -> String {
         format!(" ORDER BY {}", order.join(", "))
     };
     conditions.join(" AND ") + &order
+}
+
+impl Session {
+    /// Whether each selection has a row when `slots` is its parameter. Call it outside a transaction.
+    pub async fn have_rows(
+        &self,
+        selections: &[Selection<'_>],
+        slots: &[u32],
+    ) -> Result<Vec<bool>, Error> {
+        let probes: Vec<String> = selections
+            .iter()
+            .map(|rows| format!("SELECT EXISTS ({})", rows.select_sql("")))
+            .collect();
+        // Each probe is a transaction of its own, so a mover that freezes keeps no lock.
+        self.run("SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_indexonlyscan = off")
+            .await?;
+        let answers = self.connection.query_each_prepared(&probes, slots).await?;
+        self.run("RESET plan_cache_mode; RESET enable_seqscan; RESET enable_indexonlyscan")
+            .await?;
+        Ok(answers.iter().map(|answer| answer.get(0)).collect())
+    }
+
+    /// The tables that have rows of these slots, in any of their present partitions.
+    pub async fn occupied_tables(
+        &self,
+        tables: &[Table],
+        slots: &[u32],
+    ) -> Result<Vec<Table>, Error> {
+        let selections: Vec<_> = tables.iter().map(Selection::of_parameter).collect();
+        let answers = self.have_rows(&selections, slots).await?;
+        let occupied = tables.iter().zip(answers).filter(|(_, has_rows)| *has_rows);
+        Ok(occupied.map(|(table, _)| table.clone()).collect())
+    }
 }
 
 /// Statements that fail if one of `slots` is absent and yet has a row. They cost one index lookup per slot.

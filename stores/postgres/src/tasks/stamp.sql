@@ -3,7 +3,7 @@
 -- A catalog row's xmin also reveals a change that was undone, such as a trigger disabled for a while.
 WITH tables AS (
     SELECT ARRAY(SELECT coalesce(relid, name::regclass)::oid
-                 FROM unnest($1) name LEFT JOIN pg_partition_tree(name::regclass) ON true) AS ids
+                 FROM unnest($1::text[]) name LEFT JOIN pg_partition_tree(name::regclass) ON true) AS ids
 )
 SELECT encode(sha256(convert_to(concat(
     pg_postmaster_start_time(),

@@ -38,7 +38,8 @@ impl Session {
     /// `may_skip_moves` is a condition on the replication slots without a connection.
     async fn await_followers(&self, may_skip_moves: &str) -> Result {
         let began = Instant::now();
-        let mut position = "pg_current_wal_flush_lsn()".to_owned();
+        let mut awaited: Option<String> = None;
+        let position = "coalesce($1::text::pg_lsn, pg_current_wal_flush_lsn())";
         loop {
             // A logical subscriber connects to a database, and a WAL archiver replays nothing.
             let query = format!(
@@ -56,7 +57,8 @@ impl Session {
                    AND confirmed_flush_lsn < {position} AND {may_skip_moves}
                    AND NOT EXISTS (SELECT FROM senders WHERE pid = active_pid)"
             );
-            let Some(lagging) = self.rows(&query).await?.pop() else {
+            let mut rows = self.connection.query_prepared(&query, &[&awaited]).await?;
+            let Some(lagging) = rows.pop() else {
                 return Ok(());
             };
             if began.elapsed() > STANDBY_TIMEOUT {
@@ -71,7 +73,7 @@ impl Session {
                     ),
                 }));
             }
-            position = format!("{}::pg_lsn", literal(lagging.get(0)));
+            awaited = Some(lagging.get(0));
             sleep(STANDBY_POLL_INTERVAL.max(began.elapsed() / 4)).await;
         }
     }

@@ -12,6 +12,30 @@ const MIN_ROWS: u32 = 20;
 const TENANTS: u32 = 10;
 
 impl Session {
+    /// Leaves out the tables on which [`Self::refresh_statistics`] would do nothing, given their numbers of moved rows.
+    pub async fn worth_analyzing<'a>(
+        &self,
+        moved: Vec<Selection<'a>>,
+        counts: &[i64],
+    ) -> Vec<Selection<'a>> {
+        let names: Vec<String> = moved.iter().map(|rows| rows.table.sql()).collect();
+        let query = format!(
+            "SELECT total > 0 AND total > least({MIN_ROWS}, (SELECT reltuples FROM pg_class WHERE oid = to_regclass(moved.name)))
+             FROM unnest($1::text[], $2::bigint[]) WITH ORDINALITY moved (name, total, place) ORDER BY place"
+        );
+        let Ok(answers) = self
+            .connection
+            .query_prepared(&query, &[&names, &counts])
+            .await
+        else {
+            return moved;
+        };
+        let tables = moved.into_iter().zip(answers);
+        tables
+            .filter_map(|(rows, answer)| answer.get::<_, bool>(0).then_some(rows))
+            .collect()
+    }
+
     /// Analyzes the table if the moved rows are most of it, and its tenant column if the planner expects under half of
     /// a tenant's rows. A failure only costs speed, so it does not stop the move.
     pub async fn refresh_statistics(&self, moved: &Selection<'_>) {

@@ -9,6 +9,7 @@ use super::{
     Cursor, PostgresMover, Result,
     activate::{SERVE, best_effort},
     copy_again,
+    idle::Purpose,
     locks::SlotChange,
     pair::Pair,
     position::Position,
@@ -47,8 +48,10 @@ impl Claimed {
 impl PostgresMover {
     pub(super) async fn claim_both(&self, task: &Task, source_states: &[&str]) -> Result<Claimed> {
         self.check_ring(task)?;
-        let (source, target) =
-            try_join!(self.open(task, &task.source), self.open(task, &task.target))?;
+        let (source, target) = try_join!(
+            self.open(task, &task.source),
+            self.open_for(Purpose::WriteRows, task, &task.target)
+        )?;
         let incoming = target.claim(task).await?;
         let outgoing = source.claim(task).await?;
         outgoing.require(source_states)?;
@@ -106,8 +109,12 @@ impl PostgresMover {
                 pair.await_standbys().await?;
             }
             self.throttle.await_resumption().await;
-            pair.advance_and_verify(&cursor).await?;
-            for moved in pair.everything() {
+            let counts = pair.advance_and_verify(&cursor).await?;
+            for moved in pair
+                .target
+                .worth_analyzing(pair.everything(), &counts)
+                .await
+            {
                 self.throttle.await_resumption().await;
                 pair.target.refresh_statistics(&moved).await;
             }
@@ -197,8 +204,8 @@ impl Pair<'_> {
         Ok(keys)
     }
 
-    /// The replay and the digest share a snapshot, so the source need not stop.
-    async fn advance_and_verify(&self, cursor: &Cursor) -> Result {
+    /// The replay and the digest share a snapshot, so the source need not stop. Returns each table's number of rows.
+    async fn advance_and_verify(&self, cursor: &Cursor) -> Result<Vec<i64>> {
         if !cursor.is_settled(&self.stamps[0]) {
             // A transaction from before a migration can log a key that the new schema reads differently.
             // The digest must see its rows, or the transaction must fail.
@@ -216,10 +223,11 @@ impl Pair<'_> {
         }
         self.begin().await?;
         self.replay(references::WAIT).await?;
-        self.verify(&self.everything()).await?;
+        let counts = self.verify_everything().await?;
         self.require_references(&self.everything(), references::WAIT)
             .await?;
-        self.commit().await
+        self.commit().await?;
+        Ok(counts)
     }
 
     /// Does all the work that grows with the data, while the source still serves.
