@@ -141,6 +141,16 @@ class ResumeTest(PostgresCase):
         self.assertIn("the copy of public.users differs", self.step("catch_up", 65))
         self.finish(resumes=False)
 
+    def test_a_copy_that_fails_its_verification_starts_over(self) -> None:
+        self.interrupt()
+        # The catch-up after a resumed copy ends its lineage, which would hide a kept position.
+        self.step("cancel")
+        self.step("copy")
+        self.version = self.target.sql(VERSION)
+        self.source.tamper("UPDATE users SET name = 'unlogged' WHERE id = 200")
+        self.assertIn("the copy of public.users differs", self.step("catch_up", 65))
+        self.finish(resumes=False)
+
 
 class InterruptedBankTest(BankCase):
     def test_the_bank_is_exact_when_every_chunk_is_interrupted(self) -> None:
