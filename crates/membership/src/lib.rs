@@ -52,7 +52,7 @@ pub mod reports;
 mod rules;
 
 // These are for other crates. Within this one, paths begin with a folder.
-pub use condition::waiting_for;
+pub use condition::{advice, waiting_for};
 pub use health::{
     LivenessState,
     fleet::{OutageCause, joint_blocker},
@@ -61,7 +61,6 @@ pub use health::{
 pub use model::*;
 pub use plan::plan_command;
 pub use query::{
-    advice,
     external::LONG_FENCE_MS,
     kept::{self, Kept, Lack, why_kept},
     progress::{self, Moved, change_waits, moved},

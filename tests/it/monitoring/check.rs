@@ -276,7 +276,7 @@ async fn a_frozen_watcher_is_reported_after_its_server_has_disconnected_it() {
     change("ring create r --external").await;
     change("node add r a --address 127.0.0.1:1 --zone z1").await;
     change("ring bootstrap r").await;
-    let [mut frozen, mut killed] = ["frozen", "killed"].map(|name| {
+    let [frozen, mut killed] = ["frozen", "killed"].map(|name| {
         let args = ["relay", "--ring=r", "--listen=127.0.0.1:0"].map(str::to_owned);
         let mut watcher = Process::new(name, cluster.binary(), cluster.dir(), args.into());
         watcher.set_option("--endpoints", &cluster.endpoints[0]);

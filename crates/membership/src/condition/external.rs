@@ -8,13 +8,15 @@ use std::{
 
 use annulus_ring::{Endpoint, NodeId, Slot};
 
-use super::{Code, Condition, Detail, Observed, Since};
+use super::{
+    Code, Condition, Detail, Observed, Since,
+    advice::{LISTED_NODES, if_lost},
+};
 use crate::{
     model::{
         ChangeId, RingState, State,
         external::{Failure, Move, MoveId, Origin, Task},
     },
-    query::advice::{LISTED_NODES, if_lost},
     reports::{MOVER_TIMEOUT_MS, Reports, Unevenness},
     rules::{
         external::{Wait, too_few_slots},

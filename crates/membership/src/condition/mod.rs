@@ -2,6 +2,7 @@
 //!
 //! Programs decide on a condition's [`Code`] and fields. Its `Display` form is for operators.
 
+pub mod advice;
 mod code;
 mod copies;
 mod detail;

@@ -1,6 +1,5 @@
 //! Read-only views of the state for operators.
 
-pub mod advice;
 pub mod external;
 pub mod kept;
 pub mod progress;
