@@ -99,7 +99,7 @@ pub(crate) fn ring(
         transition: ring
             .transition
             .as_ref()
-            .map(|running| transition(ring, running, reports, waiting)),
+            .map(|running| transition(view, running, waiting)),
         wave: ring.batches.first().map(|batch| v1::WaveStatus {
             id: batch.id.0,
             owner: batch.owner.to_string(),
@@ -492,12 +492,11 @@ fn connected(
 }
 
 pub(super) fn transition(
-    ring: &RingState,
+    view: &RingView,
     running: &TransitionState,
-    reports: Option<&Reports>,
     waiting_for: Vec<String>,
 ) -> v1::TransitionStatus {
-    let progress = progress(ring, running, reports);
+    let (ring, progress) = (view.ring(), progress(view, running));
     v1::TransitionStatus {
         id: running.id.0,
         step: running.step.number().into(),
@@ -518,7 +517,9 @@ pub(super) fn transition(
 fn changed_slots(ring: &RingState, running: &TransitionState) -> usize {
     let round = ring.balance.rounds.back().filter(|_| running.balances);
     let at_start = round.map_or(running.origin.len(), |round| round.moves.slot_count());
-    at_start.max(running.target.len() + ring.external.switched as usize)
+    // An external ring counts a slot at each of its switches.
+    let changed = running.target.len() + ring.external.switched as usize;
+    at_start.max(changed).min(ring.slots.slot_count())
 }
 
 /// The copy progress of a transition.
@@ -535,13 +536,10 @@ pub(crate) struct Progress {
 }
 
 /// Counts a transition's copied and verified replicas. On a durable ring, the later steps imply both.
-pub(crate) fn progress(
-    ring: &RingState,
-    running: &TransitionState,
-    reports: Option<&Reports>,
-) -> Progress {
+pub(crate) fn progress(view: &RingView, running: &TransitionState) -> Progress {
+    let (ring, reports) = (view.ring(), view.reports());
     if ring.capabilities().has_movers {
-        return move_progress(ring, running);
+        return move_progress(view);
     }
     let mut progress = Progress::default();
     let current_report = |node: &NodeId| -> Option<&NodeReport> {
@@ -586,11 +584,12 @@ pub(crate) fn progress(
 
 /// The progress of an external ring. A replica counts as verified once it has switched, and a move that only changes
 /// a slot's owner counts as one copy.
-fn move_progress(ring: &RingState, running: &TransitionState) -> Progress {
+fn move_progress(view: &RingView) -> Progress {
+    let ring = view.ring();
     let moves = ring.external.in_transition();
     let copied = moves.filter(|one| one.task.precedes_switch() && one.task != Task::Copy);
     let copied = count(copied.map(|one| one.slots.len()).sum());
-    let copies = count(changed_slots(ring, running));
+    let copies = ring.external.switched + view.totals.moves_left(ring);
     Progress {
         copies,
         copied: copies.min(ring.external.switched + copied),

@@ -237,7 +237,7 @@ impl Gauges {
                 at(&self.nodes, epoch, count);
             }
             let running = ring.transition.as_ref();
-            let progress = running.map(|running| api::progress(ring, running, reports));
+            let progress = running.map(|running| api::progress(&view, running));
             let step = ring
                 .transition
                 .as_ref()

@@ -126,7 +126,7 @@ pub(super) async fn change(
         transition: record.transition.map(|transition| transition.0),
         together_with: together(ring, record.transition, id),
         // The response lists the wait reasons once, under the change, so omit them from the transition.
-        running: running.map(|running| show::transition(ring, running, reports, Vec::new())),
+        running: running.map(|running| show::transition(&view, running, Vec::new())),
         moves: Vec::new(),
         first_epoch: first.map(|epoch| epoch.0),
         end_epoch: end.map(|epoch| epoch.0),

@@ -129,7 +129,10 @@ impl Observed<'_> {
         let ring = self.ring;
         let warning = too_few_slots(&ring.config, weighted(&ring.candidates()));
         found.extend(warning.map(|text| ExternalDetail::TooFewSlots(text).at(None)));
-        let is_changing = ring.external.evens_owners || !ring.maintenance.is_empty();
+        // A change ends by evening out the owners.
+        let is_changing = ring.external.evens_owners
+            || !ring.maintenance.is_empty()
+            || ring.open_changes().next().is_some();
         let failed = ring.external.failed_heirs.iter();
         let failed: Vec<_> = failed
             .filter(|node| ring.members.contains_key(*node))

@@ -20,6 +20,7 @@ pub struct SlotTotals {
     shares: OnceLock<BTreeMap<NodeId, (u32, u32)>>,
     degraded: OnceLock<u32>,
     unwritable: OnceLock<u32>,
+    moves_left: OnceLock<u32>,
     without_quorum: OnceLock<Spans>,
     owned: Mutex<BTreeMap<Handle, Arc<OwnedSlots>>>,
     served: Mutex<BTreeMap<Handle, Spans>>,
@@ -64,6 +65,7 @@ impl SlotTotals {
             shares: OnceLock::new(),
             degraded: OnceLock::new(),
             unwritable: OnceLock::new(),
+            moves_left: OnceLock::new(),
             without_quorum: OnceLock::new(),
             owned: Mutex::default(),
             served: Mutex::default(),
@@ -98,6 +100,21 @@ impl SlotTotals {
             }
             let is_up = ring.marked_up();
             count(ring, |slot| !ring.sets(slot).read_set().iter().all(&is_up))
+        })
+    }
+
+    /// How many more times the slots of an external ring must switch to reach the running transition's target. A slot
+    /// switches once for each member that it gains, and at least once.
+    #[must_use]
+    pub fn moves_left(&self, ring: &RingState) -> u32 {
+        *self.moves_left.get_or_init(|| {
+            let target = ring.transition.iter().flat_map(|running| &running.target);
+            let switches = target.map(|(slot, goal)| {
+                let current = ring.slots.list(*slot);
+                let incoming = goal.iter().filter(|member| !current.contains(member));
+                incoming.count().max(1) as u32
+            });
+            switches.sum()
         })
     }
 

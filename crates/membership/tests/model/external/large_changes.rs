@@ -1,7 +1,7 @@
 //! A large change publishes its target a few times, and no slot's read or write set depends on that.
 
 use annulus_membership::{
-    RingConfig, RingState,
+    RingConfig, RingState, SlotTotals,
     external::{MAX_EXACT_TARGET, Task},
 };
 use annulus_ring::{FeatureLevel, Snapshot, Strategy};
@@ -74,6 +74,17 @@ fn the_published_target_changes_only_when_few_slots_are_left() {
         most_finished = placement.finished_slots;
     }
     assert!(most_finished > 500, "{most_finished}");
+}
+
+#[test]
+fn the_total_of_switches_is_known_from_the_start() {
+    let mut world = doubling(FeatureLevel::NEWEST);
+    for _ in 0..8 {
+        let ring = world.ring();
+        let total = ring.external.switched + SlotTotals::new(ring).moves_left(ring);
+        assert_eq!(total, 3 * 2_048 / 2);
+        switch(&mut world);
+    }
 }
 
 #[test]

@@ -181,6 +181,20 @@ fn owners_that_failovers_have_left_uneven_are_reported_and_evened_out() {
 }
 
 #[test]
+fn uneven_owners_are_not_reported_while_a_change_waits() {
+    let mut world = World::serving(3, 3);
+    assert!(world.elect_successors(&id("n0")));
+    world.report_owners();
+    assert!(has(&mut world, Code::OwnersUneven));
+    let reason = Some("wait".to_owned());
+    world
+        .propose(annulus_membership::RingCommand::Pause { reason })
+        .unwrap();
+    world.join_new();
+    assert!(!has(&mut world, Code::OwnersUneven));
+}
+
+#[test]
 fn slots_without_a_write_quorum_are_reported() {
     let mut world = World::serving(3, 3);
     for (node, is_short) in [("n0", false), ("n1", true)] {
