@@ -197,11 +197,15 @@ impl Adopted {
 
 impl Render for Adopted {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
-        writeln!(
-            out,
-            "ring {}: {} of {} watchers are at epoch {}",
-            self.ring, self.adopted, self.watchers, self.epoch
-        )?;
+        if self.watchers == 0 {
+            writeln!(out, "ring {}: no watcher is connected", self.ring)?;
+        } else {
+            writeln!(
+                out,
+                "ring {}: {} of {} watchers are at epoch {}",
+                self.ring, self.adopted, self.watchers, self.epoch
+            )?;
+        }
         let mut table =
             render::columns(&["SERVER", "WATCHERS", "CURRENT", "50 %", "99 %", "100 %"]);
         let time = |ms: Option<Wide>| ms.map_or_else(|| "-".to_owned(), |ms| span(ms.0));
