@@ -85,6 +85,9 @@ CREATE TABLE bad_contents (id int PRIMARY KEY, blob int NOT NULL UNIQUE REFERENC
 CREATE TABLE bad_scans (id int, page int, PRIMARY KEY (id, page));
 CREATE TABLE bad_stamps (id int PRIMARY KEY);
 CREATE TABLE bad_bodies (id int PRIMARY KEY);
+CREATE TABLE bad_seals (id int PRIMARY KEY);
+CREATE DOMAIN required AS int NOT NULL;
+CREATE TABLE deeds (org_id int NOT NULL REFERENCES orgs, seal required UNIQUE REFERENCES bad_seals);
 CREATE TABLE drafts (id int PRIMARY KEY, org_id int NOT NULL REFERENCES orgs, content int REFERENCES bad_contents);
 CREATE TABLE letters (
     org_id int NOT NULL REFERENCES orgs, content int PRIMARY KEY REFERENCES bad_contents, stamp int NOT NULL REFERENCES bad_stamps,

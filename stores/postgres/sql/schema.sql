@@ -2,7 +2,7 @@
 SELECT json_build_object(
     'id', c.oid::bigint, 'schema', nspname, 'name', relname,
     'columns', ARRAY(
-        SELECT json_build_object('name', attname, 'is_required', attnotnull, 'kind', CASE
+        SELECT json_build_object('name', attname, 'is_required', attnotnull OR (SELECT declared.typnotnull FROM pg_type declared WHERE declared.oid = atttypid), 'kind', CASE
             WHEN base = ANY ('{int2, int4, int8}'::regtype[]) THEN 'integer'
             WHEN base = 'uuid'::regtype THEN 'uuid'
             WHEN base = ANY ('{text, varchar}'::regtype[]) THEN 'text' END)

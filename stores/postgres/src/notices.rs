@@ -97,7 +97,7 @@ pub(crate) async fn narrow_columns(
     Ok(listing(
         "a new shard's range of a sequence has much larger values, which may not fit unchanged in ",
         &catalog::query(db, config, NARROW_COLUMNS).await?,
-        ". Widen each column before a tenant moves. See docs/postgres/reference.md#sequences",
+        ". Widen each column, or its check, cast or partition bound, before a tenant moves. See docs/postgres/reference.md#sequences",
     ))
 }
 

@@ -11,12 +11,21 @@ const SCRIPT_START: &str = "\
 -- Written by Annulus. Review it, and run it with `psql -f` as the mover's role or the tables' owner, not through a
 -- pooler. It deletes no row. If it stops, repeat the command that wrote it, which writes a script for the rest.
 --
--- It may add columns, indexes and ranges of sequences, and make an unlogged table logged. An added column appears in
--- SELECT *, and a logical subscriber needs it first.
+-- It may add columns, indexes and ranges of sequences, and make an unlogged table logged. An added column is part of the
+-- whole row, as in SELECT *, OLD.*, to_jsonb and a function that returns the table's type. Column grants, logical
+-- subscribers and tables that you attach as partitions need it too.
+--
+-- WARNING: an added column takes over its name. In a statement that uses its table, that name without a table now means
+-- the new column, or is ambiguous, where it meant another table's column or a function's parameter. A NATURAL JOIN
+-- compares it too. Qualify such names first, or a statement can silently read, update or delete other rows.
+--
+-- An added unique index is no arbiter of your ON CONFLICT (columns). If two transactions upsert the same new row at
+-- once, one of them can fail with a unique violation, and must be retried.
 --
 -- Afterward, the database may refuse a statement that writes a row with no tenant, or with a parent in another tenant.
 -- That includes a statement in a trigger, a child that is inserted before the parent that its tenant comes from, and a
--- parent that is given to another tenant without its children.
+-- parent that is given to another tenant without its children. No tenant is filled in under session_replication_role =
+-- replica.
 --
 -- An added foreign key is checked at the commit, so a transaction that writes to its tables needs SET CONSTRAINTS ALL
 -- IMMEDIATE before it alters or truncates them. While the key is immediate, it can refuse a change to a parent before

@@ -81,8 +81,9 @@ impl Session {
             self.record_refusal().await;
             return Ok(Provenance::Uncopied(format!(
                 "partition {} has rows of slot {slot} that no move has copied since it was attached. The ring needs \
-                 no recovery. If you loaded rows of other members' slots into it, copy them to their owners. Then let \
-                 the mover erase them, by running this on {} as the mover's role: \
+                 no recovery, but these may be the only copies: of rows that you loaded, or of all rows if the partition \
+                 was detached while the slot moved. Compare its rows of other members' slots with their owners, and \
+                 copy those that the owners lack. Only then let the mover erase them, by running this on {} as the mover's role: \
                  `UPDATE annulus.changes SET key = array_append(key, {}) WHERE slot < 0`",
                 leaf.name,
                 self.member.node,
