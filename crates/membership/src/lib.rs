@@ -66,7 +66,6 @@ pub use query::{
     progress::{self, Moved, change_waits, moved},
     removal::{join_and_remove, skipped_checks},
     restart::{self, Blocked, Restart},
-    totals::{OwnedSlots, SlotTotals},
 };
 pub use reconcile::{
     directives::{self, BatchOrder, Directive, directive},
@@ -86,5 +85,7 @@ pub use rules::{
     fold,
     levels::Feature,
     modes::{Capabilities, Mode, Support},
-    removal, view,
+    removal,
+    totals::{OwnedSlots, SlotTotals},
+    view,
 };

@@ -27,8 +27,8 @@ pub use self::{
 use crate::{
     health::{Fault, Health, Purpose},
     model::{REMOVAL_NOTICE_MS, RingState, Spans, State},
-    query::totals::SlotTotals,
     reports::Reports,
+    rules::totals::SlotTotals,
 };
 
 /// One fact about a ring that an operator may need to act on or wait for.

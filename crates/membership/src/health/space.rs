@@ -9,9 +9,8 @@ use annulus_ring::{Handle, Member, MemberState, NodeId, Slot, SlotChange, Step};
 
 use crate::{
     model::{Change, ChangeId, ForcedRemoval, RingCommand, RingState, SLOT_BITS, plan::Holder},
-    query::totals::SlotTotals,
     reports::Reports,
-    rules::{chain::without, fold, planning::holders},
+    rules::{chain::without, fold, planning::holders, totals::SlotTotals},
 };
 
 /// What is known of one node's disk, in bytes.

@@ -5,4 +5,3 @@ pub mod kept;
 pub mod progress;
 pub mod removal;
 pub mod restart;
-pub mod totals;

@@ -6,7 +6,7 @@ use annulus_ring::{Endpoint, Member, NodeId};
 
 use crate::{
     model::RingState,
-    query::totals::{OwnedSlots, SlotTotals},
+    rules::totals::{OwnedSlots, SlotTotals},
 };
 
 /// A mover's results count for this long, in ms. It renews them every 15 s.

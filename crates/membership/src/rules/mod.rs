@@ -21,6 +21,7 @@ pub(crate) mod salvage;
 mod single;
 pub(crate) mod strategy;
 pub(crate) mod target;
+pub(crate) mod totals;
 pub(crate) mod transition;
 pub mod view;
 pub(crate) mod window;

@@ -10,8 +10,7 @@ use annulus_ring::{
 
 use crate::{
     model::{QuorumChange, RingState, State},
-    query::totals::SlotTotals,
-    rules::{cache::warm_up_left_ms, strategy, transition::soak_left_ms},
+    rules::{cache::warm_up_left_ms, strategy, totals::SlotTotals, transition::soak_left_ms},
 };
 
 impl State {
