@@ -144,7 +144,6 @@ impl Rig {
             request_id: fresh_id(),
             ring: ring.to_owned(),
             reason: reason.map(str::to_owned),
-            ..Default::default()
         };
         self.admin
             .clone()
