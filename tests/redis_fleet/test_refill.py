@@ -1,6 +1,7 @@
 """With two replicas, a server that has lost its entries is refilled from its peers."""
 
 import os
+import re
 
 from harness.fleet import REDIS, RING
 from harness.gateway_case import GatewayCase, frozen
@@ -39,6 +40,13 @@ class RefillCase(GatewayCase):
 
     def wait_for_refill(self) -> None:
         wait_until("the refill", lambda: self.may_restart(""))
+
+    def has_no_refill_left(self) -> bool:
+        servers = self.fleet.servers.values()
+        marks = [str(server.hget("annulus:fence", "gaps")) for server in servers]
+        if any(re.search(r'"(Wanted|Offered)":\[\d', text) for text in marks):
+            return False
+        return not self.fleet.run(f"ring show {RING}").get("transition")
 
     def conditions(self) -> set[str]:
         ring = self.fleet.run(f"ring show {RING}")
@@ -161,6 +169,8 @@ class GapTest(RefillCase):
         self.client.call("SETRANGE", "huge", str(65 << 20), "x")
         self.assertFalse(self.may_restart(holder))
         wait_until("the refill", lambda: "replica_cold" in self.conditions())
+        # The dropped write and the restart check may each cause a refill, whose start clears the mark.
+        wait_until("the last refill", self.has_no_refill_left)
         fleet.agents[holder].kill()
         fleet.agents[holder].wait()
         marks = fleet.servers[holder].hget("annulus:fence", "gaps")
