@@ -41,6 +41,10 @@ pub(super) struct Driver {
     pub overlaps: Vec<Overlap>,
     /// Whether other faults have been scheduled beside the injected one.
     pub has_overlaps: bool,
+    /// Whether a restore has left a cluster of one server.
+    pub has_one_server: bool,
+    /// That server, while it is cut off from every host.
+    pub isolated_server: Option<String>,
     /// Whether every fault lasts longer than a lease, instead of one in three.
     pub outlasts_leases: bool,
     /// What the operator's host runs next.
@@ -101,6 +105,8 @@ impl Driver {
             invariants: Invariants::default(),
             overlaps: Vec::new(),
             has_overlaps: false,
+            has_one_server: false,
+            isolated_server: None,
             outlasts_leases: false,
             job: Rc::default(),
         }

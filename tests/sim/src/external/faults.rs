@@ -108,10 +108,17 @@ impl Driver {
 
     fn endure(&mut self, fault: Fault) -> Result {
         self.world.begin(&fault, &mut self.random);
+        if let Fault::Isolated(host) = &fault
+            && self.has_one_server
+            && self.world.server_hosts().contains(host)
+        {
+            self.isolated_server = Some(host.clone());
+        }
         self.prolong()?;
         if matches!(fault, Fault::Isolated(_)) {
             self.expect_undisturbed_service("slots to serve in a partition")?;
         }
+        self.isolated_server = None;
         self.world.end(&fault, &mut self.random);
         Ok(())
     }

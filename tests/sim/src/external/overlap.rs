@@ -131,7 +131,14 @@ impl Driver {
 
     pub fn end(&mut self, effect: &Effect) {
         match effect {
-            Effect::Host(fault) => self.world.end(fault, &mut self.random),
+            Effect::Host(fault) => {
+                self.world.end(fault, &mut self.random);
+                // The end of a partition repairs all of a host's links. A mover that reached the only server would
+                // then move slots to owners that no client can learn of.
+                if let Some(server) = self.isolated_server.clone() {
+                    self.world.begin(&Fault::Isolated(server), &mut self.random);
+                }
+            }
             Effect::Leader(_) => {}
             Effect::Stores(nodes, outage) => {
                 for node in nodes {

@@ -32,6 +32,7 @@ impl Driver {
     pub fn restore(&mut self) -> Result {
         self.world
             .restore_servers(self.backup.take().expect("a run restores once"))?;
+        self.has_one_server = true;
         self.invariants = Invariants::default();
         // A survey reads the stores one by one, and needs them all.
         self.outlast_overlaps()?;
