@@ -19,7 +19,7 @@ impl RingState {
         self.enter(Step::Switched, now_ms);
         self.settle(now_ms);
         gone.iter().for_each(|node| self.dismiss(node));
-        // The transition has evened out the owners anew.
+        // The transition has rebalanced the owners, so earlier failures no longer matter.
         self.external.failed_heirs.clear();
         self.reset_progress();
     }
