@@ -525,6 +525,12 @@ impl v1::admin_server::Admin for Admin {
             snapshot,
         }))
     }
+    async fn get_decoded_snapshot(
+        &self,
+        _: Request<v1::GetDecodedSnapshotRequest>,
+    ) -> Answer<v1::DecodedSnapshot> {
+        Ok(Response::new(v1::DecodedSnapshot::default()))
+    }
     async fn list_epochs(
         &self,
         _: Request<v1::ListEpochsRequest>,

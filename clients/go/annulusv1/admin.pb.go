@@ -4742,6 +4742,304 @@ func (x *GetSnapshotResponse) GetSnapshot() *SnapshotBytes {
 	return nil
 }
 
+type GetDecodedSnapshotRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Ring  string                 `protobuf:"bytes,1,opt,name=ring,proto3" json:"ring,omitempty"`
+	Mode  ReadMode               `protobuf:"varint,2,opt,name=mode,proto3,enum=annulus.v1.ReadMode" json:"mode,omitempty"`
+	// 0 = the newest.
+	Epoch uint64 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// First wait until the ring has a newer epoch than this one. 0 = do not wait.
+	AfterEpoch uint64 `protobuf:"varint,4,opt,name=after_epoch,json=afterEpoch,proto3" json:"after_epoch,omitempty"`
+	// The generation of `after_epoch`; 0 = the current one. Every epoch of a later generation is newer.
+	AfterGeneration uint64 `protobuf:"varint,5,opt,name=after_generation,json=afterGeneration,proto3" json:"after_generation,omitempty"`
+	// Stop waiting after this long, and answer anyway. Absent = wait until the call's deadline.
+	TimeoutMs *uint64 `protobuf:"varint,6,opt,name=timeout_ms,json=timeoutMs,proto3,oneof" json:"timeout_ms,omitempty"`
+	// The page of slots. Its size is 0 to 16,384; absent = 1,024.
+	FirstSlot     uint32  `protobuf:"varint,7,opt,name=first_slot,json=firstSlot,proto3" json:"first_slot,omitempty"`
+	PageSize      *uint32 `protobuf:"varint,8,opt,name=page_size,json=pageSize,proto3,oneof" json:"page_size,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetDecodedSnapshotRequest) Reset() {
+	*x = GetDecodedSnapshotRequest{}
+	mi := &file_annulus_v1_admin_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetDecodedSnapshotRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetDecodedSnapshotRequest) ProtoMessage() {}
+
+func (x *GetDecodedSnapshotRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_annulus_v1_admin_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetDecodedSnapshotRequest.ProtoReflect.Descriptor instead.
+func (*GetDecodedSnapshotRequest) Descriptor() ([]byte, []int) {
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *GetDecodedSnapshotRequest) GetRing() string {
+	if x != nil {
+		return x.Ring
+	}
+	return ""
+}
+
+func (x *GetDecodedSnapshotRequest) GetMode() ReadMode {
+	if x != nil {
+		return x.Mode
+	}
+	return ReadMode_READ_MODE_UNSPECIFIED
+}
+
+func (x *GetDecodedSnapshotRequest) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *GetDecodedSnapshotRequest) GetAfterEpoch() uint64 {
+	if x != nil {
+		return x.AfterEpoch
+	}
+	return 0
+}
+
+func (x *GetDecodedSnapshotRequest) GetAfterGeneration() uint64 {
+	if x != nil {
+		return x.AfterGeneration
+	}
+	return 0
+}
+
+func (x *GetDecodedSnapshotRequest) GetTimeoutMs() uint64 {
+	if x != nil && x.TimeoutMs != nil {
+		return *x.TimeoutMs
+	}
+	return 0
+}
+
+func (x *GetDecodedSnapshotRequest) GetFirstSlot() uint32 {
+	if x != nil {
+		return x.FirstSlot
+	}
+	return 0
+}
+
+func (x *GetDecodedSnapshotRequest) GetPageSize() uint32 {
+	if x != nil && x.PageSize != nil {
+		return *x.PageSize
+	}
+	return 0
+}
+
+type DecodedSnapshot struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Freshness *Freshness             `protobuf:"bytes,1,opt,name=freshness,proto3" json:"freshness,omitempty"`
+	// In hexadecimal, like the checksums.
+	ClusterId        string `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	Ring             string `protobuf:"bytes,3,opt,name=ring,proto3" json:"ring,omitempty"`
+	Generation       uint64 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`
+	Epoch            uint64 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Checksum         string `protobuf:"bytes,6,opt,name=checksum,proto3" json:"checksum,omitempty"`
+	PreviousChecksum string `protobuf:"bytes,7,opt,name=previous_checksum,json=previousChecksum,proto3" json:"previous_checksum,omitempty"`
+	// These are as in SnapshotHeader, except that `layout` is its `strategy` and is never empty.
+	CreatedAtMs uint64 `protobuf:"varint,8,opt,name=created_at_ms,json=createdAtMs,proto3" json:"created_at_ms,omitempty"`
+	Hash        string `protobuf:"bytes,9,opt,name=hash,proto3" json:"hash,omitempty"`
+	Seed        uint64 `protobuf:"varint,10,opt,name=seed,proto3" json:"seed,omitempty"`
+	Layout      string `protobuf:"bytes,11,opt,name=layout,proto3" json:"layout,omitempty"`
+	Rf          uint32 `protobuf:"varint,12,opt,name=rf,proto3" json:"rf,omitempty"`
+	W           uint32 `protobuf:"varint,13,opt,name=w,proto3" json:"w,omitempty"`
+	R           uint32 `protobuf:"varint,14,opt,name=r,proto3" json:"r,omitempty"`
+	SlotCount   uint32 `protobuf:"varint,15,opt,name=slot_count,json=slotCount,proto3" json:"slot_count,omitempty"`
+	// The step of the running transition, such as "copying". Empty if none runs.
+	Step string `protobuf:"bytes,16,opt,name=step,proto3" json:"step,omitempty"`
+	// All members, sorted by node ID.
+	Members []*MemberSection        `protobuf:"bytes,17,rep,name=members,proto3" json:"members,omitempty"`
+	Slots   []*DecodedSnapshot_Slot `protobuf:"bytes,18,rep,name=slots,proto3" json:"slots,omitempty"`
+	// The `first_slot` of the next page; absent after the last. Ask for that page with this `epoch`.
+	NextSlot      *uint32 `protobuf:"varint,19,opt,name=next_slot,json=nextSlot,proto3,oneof" json:"next_slot,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DecodedSnapshot) Reset() {
+	*x = DecodedSnapshot{}
+	mi := &file_annulus_v1_admin_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DecodedSnapshot) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DecodedSnapshot) ProtoMessage() {}
+
+func (x *DecodedSnapshot) ProtoReflect() protoreflect.Message {
+	mi := &file_annulus_v1_admin_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DecodedSnapshot.ProtoReflect.Descriptor instead.
+func (*DecodedSnapshot) Descriptor() ([]byte, []int) {
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{52}
+}
+
+func (x *DecodedSnapshot) GetFreshness() *Freshness {
+	if x != nil {
+		return x.Freshness
+	}
+	return nil
+}
+
+func (x *DecodedSnapshot) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
+}
+
+func (x *DecodedSnapshot) GetRing() string {
+	if x != nil {
+		return x.Ring
+	}
+	return ""
+}
+
+func (x *DecodedSnapshot) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *DecodedSnapshot) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *DecodedSnapshot) GetChecksum() string {
+	if x != nil {
+		return x.Checksum
+	}
+	return ""
+}
+
+func (x *DecodedSnapshot) GetPreviousChecksum() string {
+	if x != nil {
+		return x.PreviousChecksum
+	}
+	return ""
+}
+
+func (x *DecodedSnapshot) GetCreatedAtMs() uint64 {
+	if x != nil {
+		return x.CreatedAtMs
+	}
+	return 0
+}
+
+func (x *DecodedSnapshot) GetHash() string {
+	if x != nil {
+		return x.Hash
+	}
+	return ""
+}
+
+func (x *DecodedSnapshot) GetSeed() uint64 {
+	if x != nil {
+		return x.Seed
+	}
+	return 0
+}
+
+func (x *DecodedSnapshot) GetLayout() string {
+	if x != nil {
+		return x.Layout
+	}
+	return ""
+}
+
+func (x *DecodedSnapshot) GetRf() uint32 {
+	if x != nil {
+		return x.Rf
+	}
+	return 0
+}
+
+func (x *DecodedSnapshot) GetW() uint32 {
+	if x != nil {
+		return x.W
+	}
+	return 0
+}
+
+func (x *DecodedSnapshot) GetR() uint32 {
+	if x != nil {
+		return x.R
+	}
+	return 0
+}
+
+func (x *DecodedSnapshot) GetSlotCount() uint32 {
+	if x != nil {
+		return x.SlotCount
+	}
+	return 0
+}
+
+func (x *DecodedSnapshot) GetStep() string {
+	if x != nil {
+		return x.Step
+	}
+	return ""
+}
+
+func (x *DecodedSnapshot) GetMembers() []*MemberSection {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
+func (x *DecodedSnapshot) GetSlots() []*DecodedSnapshot_Slot {
+	if x != nil {
+		return x.Slots
+	}
+	return nil
+}
+
+func (x *DecodedSnapshot) GetNextSlot() uint32 {
+	if x != nil && x.NextSlot != nil {
+		return *x.NextSlot
+	}
+	return 0
+}
+
 type ListEpochsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ring          string                 `protobuf:"bytes,1,opt,name=ring,proto3" json:"ring,omitempty"`
@@ -4752,7 +5050,7 @@ type ListEpochsRequest struct {
 
 func (x *ListEpochsRequest) Reset() {
 	*x = ListEpochsRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[51]
+	mi := &file_annulus_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4764,7 +5062,7 @@ func (x *ListEpochsRequest) String() string {
 func (*ListEpochsRequest) ProtoMessage() {}
 
 func (x *ListEpochsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[51]
+	mi := &file_annulus_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4777,7 +5075,7 @@ func (x *ListEpochsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEpochsRequest.ProtoReflect.Descriptor instead.
 func (*ListEpochsRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ListEpochsRequest) GetRing() string {
@@ -4804,7 +5102,7 @@ type ListEpochsResponse struct {
 
 func (x *ListEpochsResponse) Reset() {
 	*x = ListEpochsResponse{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[52]
+	mi := &file_annulus_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4816,7 +5114,7 @@ func (x *ListEpochsResponse) String() string {
 func (*ListEpochsResponse) ProtoMessage() {}
 
 func (x *ListEpochsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[52]
+	mi := &file_annulus_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4829,7 +5127,7 @@ func (x *ListEpochsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEpochsResponse.ProtoReflect.Descriptor instead.
 func (*ListEpochsResponse) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ListEpochsResponse) GetFreshness() *Freshness {
@@ -4861,7 +5159,7 @@ type SetLivenessRequest struct {
 
 func (x *SetLivenessRequest) Reset() {
 	*x = SetLivenessRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[53]
+	mi := &file_annulus_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4873,7 +5171,7 @@ func (x *SetLivenessRequest) String() string {
 func (*SetLivenessRequest) ProtoMessage() {}
 
 func (x *SetLivenessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[53]
+	mi := &file_annulus_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4886,7 +5184,7 @@ func (x *SetLivenessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLivenessRequest.ProtoReflect.Descriptor instead.
 func (*SetLivenessRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *SetLivenessRequest) GetRequestId() []byte {
@@ -4927,7 +5225,7 @@ type InitClusterRequest_Server struct {
 
 func (x *InitClusterRequest_Server) Reset() {
 	*x = InitClusterRequest_Server{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[54]
+	mi := &file_annulus_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4939,7 +5237,7 @@ func (x *InitClusterRequest_Server) String() string {
 func (*InitClusterRequest_Server) ProtoMessage() {}
 
 func (x *InitClusterRequest_Server) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[54]
+	mi := &file_annulus_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4995,7 +5293,7 @@ type ClusterStatus_Server struct {
 
 func (x *ClusterStatus_Server) Reset() {
 	*x = ClusterStatus_Server{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[55]
+	mi := &file_annulus_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5007,7 +5305,7 @@ func (x *ClusterStatus_Server) String() string {
 func (*ClusterStatus_Server) ProtoMessage() {}
 
 func (x *ClusterStatus_Server) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[55]
+	mi := &file_annulus_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5095,7 +5393,7 @@ type OkToRestartResponse_Batch struct {
 
 func (x *OkToRestartResponse_Batch) Reset() {
 	*x = OkToRestartResponse_Batch{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[56]
+	mi := &file_annulus_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5107,7 +5405,7 @@ func (x *OkToRestartResponse_Batch) String() string {
 func (*OkToRestartResponse_Batch) ProtoMessage() {}
 
 func (x *OkToRestartResponse_Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[56]
+	mi := &file_annulus_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5143,7 +5441,7 @@ type OkToRestartResponse_Blocked struct {
 
 func (x *OkToRestartResponse_Blocked) Reset() {
 	*x = OkToRestartResponse_Blocked{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[57]
+	mi := &file_annulus_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5155,7 +5453,7 @@ func (x *OkToRestartResponse_Blocked) String() string {
 func (*OkToRestartResponse_Blocked) ProtoMessage() {}
 
 func (x *OkToRestartResponse_Blocked) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[57]
+	mi := &file_annulus_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5209,7 +5507,7 @@ type OkToRestartResponse_HandingOver struct {
 
 func (x *OkToRestartResponse_HandingOver) Reset() {
 	*x = OkToRestartResponse_HandingOver{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[58]
+	mi := &file_annulus_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5221,7 +5519,7 @@ func (x *OkToRestartResponse_HandingOver) String() string {
 func (*OkToRestartResponse_HandingOver) ProtoMessage() {}
 
 func (x *OkToRestartResponse_HandingOver) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[58]
+	mi := &file_annulus_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5264,7 +5562,7 @@ type OkToRestartResponse_KeysAtRisk struct {
 
 func (x *OkToRestartResponse_KeysAtRisk) Reset() {
 	*x = OkToRestartResponse_KeysAtRisk{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[59]
+	mi := &file_annulus_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5276,7 +5574,7 @@ func (x *OkToRestartResponse_KeysAtRisk) String() string {
 func (*OkToRestartResponse_KeysAtRisk) ProtoMessage() {}
 
 func (x *OkToRestartResponse_KeysAtRisk) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[59]
+	mi := &file_annulus_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5311,6 +5609,78 @@ func (x *OkToRestartResponse_KeysAtRisk) GetUncopied() bool {
 		return x.Uncopied
 	}
 	return false
+}
+
+type DecodedSnapshot_Slot struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Always set, so that JSON shows slot 0 too.
+	Slot *uint32 `protobuf:"varint,1,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
+	// The replicas that may serve reads, with the owner first.
+	ReadSet []string `protobuf:"bytes,2,rep,name=read_set,json=readSet,proto3" json:"read_set,omitempty"`
+	// The nodes that must receive a write.
+	WriteSet []string `protobuf:"bytes,3,rep,name=write_set,json=writeSet,proto3" json:"write_set,omitempty"`
+	// The replica set that the running transition gives the slot. Empty if it does not change the slot.
+	Target        []string `protobuf:"bytes,4,rep,name=target,proto3" json:"target,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DecodedSnapshot_Slot) Reset() {
+	*x = DecodedSnapshot_Slot{}
+	mi := &file_annulus_v1_admin_proto_msgTypes[63]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DecodedSnapshot_Slot) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DecodedSnapshot_Slot) ProtoMessage() {}
+
+func (x *DecodedSnapshot_Slot) ProtoReflect() protoreflect.Message {
+	mi := &file_annulus_v1_admin_proto_msgTypes[63]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DecodedSnapshot_Slot.ProtoReflect.Descriptor instead.
+func (*DecodedSnapshot_Slot) Descriptor() ([]byte, []int) {
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{52, 0}
+}
+
+func (x *DecodedSnapshot_Slot) GetSlot() uint32 {
+	if x != nil && x.Slot != nil {
+		return *x.Slot
+	}
+	return 0
+}
+
+func (x *DecodedSnapshot_Slot) GetReadSet() []string {
+	if x != nil {
+		return x.ReadSet
+	}
+	return nil
+}
+
+func (x *DecodedSnapshot_Slot) GetWriteSet() []string {
+	if x != nil {
+		return x.WriteSet
+	}
+	return nil
+}
+
+func (x *DecodedSnapshot_Slot) GetTarget() []string {
+	if x != nil {
+		return x.Target
+	}
+	return nil
 }
 
 var File_annulus_v1_admin_proto protoreflect.FileDescriptor
@@ -5844,7 +6214,55 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x05epoch\x18\x03 \x01(\x04R\x05epoch\"\x81\x01\n" +
 	"\x13GetSnapshotResponse\x123\n" +
 	"\tfreshness\x18\x01 \x01(\v2\x15.annulus.v1.FreshnessR\tfreshness\x125\n" +
-	"\bsnapshot\x18\x02 \x01(\v2\x19.annulus.v1.SnapshotBytesR\bsnapshot\"Q\n" +
+	"\bsnapshot\x18\x02 \x01(\v2\x19.annulus.v1.SnapshotBytesR\bsnapshot\"\xbd\x02\n" +
+	"\x19GetDecodedSnapshotRequest\x12\x12\n" +
+	"\x04ring\x18\x01 \x01(\tR\x04ring\x12(\n" +
+	"\x04mode\x18\x02 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\x12\x14\n" +
+	"\x05epoch\x18\x03 \x01(\x04R\x05epoch\x12\x1f\n" +
+	"\vafter_epoch\x18\x04 \x01(\x04R\n" +
+	"afterEpoch\x12)\n" +
+	"\x10after_generation\x18\x05 \x01(\x04R\x0fafterGeneration\x12\"\n" +
+	"\n" +
+	"timeout_ms\x18\x06 \x01(\x04H\x00R\ttimeoutMs\x88\x01\x01\x12\x1d\n" +
+	"\n" +
+	"first_slot\x18\a \x01(\rR\tfirstSlot\x12 \n" +
+	"\tpage_size\x18\b \x01(\rH\x01R\bpageSize\x88\x01\x01B\r\n" +
+	"\v_timeout_msB\f\n" +
+	"\n" +
+	"_page_size\"\xd2\x05\n" +
+	"\x0fDecodedSnapshot\x123\n" +
+	"\tfreshness\x18\x01 \x01(\v2\x15.annulus.v1.FreshnessR\tfreshness\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12\x12\n" +
+	"\x04ring\x18\x03 \x01(\tR\x04ring\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x04 \x01(\x04R\n" +
+	"generation\x12\x14\n" +
+	"\x05epoch\x18\x05 \x01(\x04R\x05epoch\x12\x1a\n" +
+	"\bchecksum\x18\x06 \x01(\tR\bchecksum\x12+\n" +
+	"\x11previous_checksum\x18\a \x01(\tR\x10previousChecksum\x12\"\n" +
+	"\rcreated_at_ms\x18\b \x01(\x04R\vcreatedAtMs\x12\x12\n" +
+	"\x04hash\x18\t \x01(\tR\x04hash\x12\x12\n" +
+	"\x04seed\x18\n" +
+	" \x01(\x04R\x04seed\x12\x16\n" +
+	"\x06layout\x18\v \x01(\tR\x06layout\x12\x0e\n" +
+	"\x02rf\x18\f \x01(\rR\x02rf\x12\f\n" +
+	"\x01w\x18\r \x01(\rR\x01w\x12\f\n" +
+	"\x01r\x18\x0e \x01(\rR\x01r\x12\x1d\n" +
+	"\n" +
+	"slot_count\x18\x0f \x01(\rR\tslotCount\x12\x12\n" +
+	"\x04step\x18\x10 \x01(\tR\x04step\x123\n" +
+	"\amembers\x18\x11 \x03(\v2\x19.annulus.v1.MemberSectionR\amembers\x126\n" +
+	"\x05slots\x18\x12 \x03(\v2 .annulus.v1.DecodedSnapshot.SlotR\x05slots\x12 \n" +
+	"\tnext_slot\x18\x13 \x01(\rH\x00R\bnextSlot\x88\x01\x01\x1ax\n" +
+	"\x04Slot\x12\x17\n" +
+	"\x04slot\x18\x01 \x01(\rH\x00R\x04slot\x88\x01\x01\x12\x19\n" +
+	"\bread_set\x18\x02 \x03(\tR\areadSet\x12\x1b\n" +
+	"\twrite_set\x18\x03 \x03(\tR\bwriteSet\x12\x16\n" +
+	"\x06target\x18\x04 \x03(\tR\x06targetB\a\n" +
+	"\x05_slotB\f\n" +
+	"\n" +
+	"_next_slot\"Q\n" +
 	"\x11ListEpochsRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12(\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\"w\n" +
@@ -5875,7 +6293,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x12HEALTH_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tHEALTH_OK\x10\x01\x12\x12\n" +
 	"\x0eHEALTH_WARNING\x10\x02\x12\x13\n" +
-	"\x0fHEALTH_CRITICAL\x10\x032\xfb)\n" +
+	"\x0fHEALTH_CRITICAL\x10\x032\xd5*\n" +
 	"\x05Admin\x12N\n" +
 	"\vInitCluster\x12\x1e.annulus.v1.InitClusterRequest\x1a\x1f.annulus.v1.InitClusterResponse\x12O\n" +
 	"\x10GetClusterStatus\x12 .annulus.v1.ClusterStatusRequest\x1a\x19.annulus.v1.ClusterStatus\x12O\n" +
@@ -5946,7 +6364,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\fExplainRange\x12\x1f.annulus.v1.ExplainRangeRequest\x1a .annulus.v1.ExplainRangeResponse\x12T\n" +
 	"\rExplainChange\x12 .annulus.v1.ExplainChangeRequest\x1a!.annulus.v1.ExplainChangeResponse\x12B\n" +
 	"\aWhyKept\x12\x1a.annulus.v1.WhyKeptRequest\x1a\x1b.annulus.v1.WhyKeptResponse\x12N\n" +
-	"\vGetSnapshot\x12\x1e.annulus.v1.GetSnapshotRequest\x1a\x1f.annulus.v1.GetSnapshotResponse\x12K\n" +
+	"\vGetSnapshot\x12\x1e.annulus.v1.GetSnapshotRequest\x1a\x1f.annulus.v1.GetSnapshotResponse\x12X\n" +
+	"\x12GetDecodedSnapshot\x12%.annulus.v1.GetDecodedSnapshotRequest\x1a\x1b.annulus.v1.DecodedSnapshot\x12K\n" +
 	"\n" +
 	"ListEpochs\x12\x1d.annulus.v1.ListEpochsRequest\x1a\x1e.annulus.v1.ListEpochsResponse\x12I\n" +
 	"\vGetRecovery\x12\x1e.annulus.v1.GetRecoveryRequest\x1a\x1a.annulus.v1.RecoveryStatus\x12G\n" +
@@ -5976,7 +6395,7 @@ func file_annulus_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_annulus_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_annulus_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
+var file_annulus_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 64)
 var file_annulus_v1_admin_proto_goTypes = []any{
 	(RingDetail)(0),                         // 0: annulus.v1.RingDetail
 	(Severity)(0),                           // 1: annulus.v1.Severity
@@ -6032,297 +6451,307 @@ var file_annulus_v1_admin_proto_goTypes = []any{
 	(*WaveStatus)(nil),                      // 51: annulus.v1.WaveStatus
 	(*GetSnapshotRequest)(nil),              // 52: annulus.v1.GetSnapshotRequest
 	(*GetSnapshotResponse)(nil),             // 53: annulus.v1.GetSnapshotResponse
-	(*ListEpochsRequest)(nil),               // 54: annulus.v1.ListEpochsRequest
-	(*ListEpochsResponse)(nil),              // 55: annulus.v1.ListEpochsResponse
-	(*SetLivenessRequest)(nil),              // 56: annulus.v1.SetLivenessRequest
-	(*InitClusterRequest_Server)(nil),       // 57: annulus.v1.InitClusterRequest.Server
-	(*ClusterStatus_Server)(nil),            // 58: annulus.v1.ClusterStatus.Server
-	(*OkToRestartResponse_Batch)(nil),       // 59: annulus.v1.OkToRestartResponse.Batch
-	(*OkToRestartResponse_Blocked)(nil),     // 60: annulus.v1.OkToRestartResponse.Blocked
-	(*OkToRestartResponse_HandingOver)(nil), // 61: annulus.v1.OkToRestartResponse.HandingOver
-	(*OkToRestartResponse_KeysAtRisk)(nil),  // 62: annulus.v1.OkToRestartResponse.KeysAtRisk
-	nil,                                     // 63: annulus.v1.RingStatus.NodeLoadEntry
-	(ReadMode)(0),                           // 64: annulus.v1.ReadMode
-	(*Freshness)(nil),                       // 65: annulus.v1.Freshness
-	(*SlotMap)(nil),                         // 66: annulus.v1.SlotMap
-	(*Burial)(nil),                          // 67: annulus.v1.Burial
-	(*SlotSpan)(nil),                        // 68: annulus.v1.SlotSpan
-	(*ChangeStatus)(nil),                    // 69: annulus.v1.ChangeStatus
-	(*TransitionStatus)(nil),                // 70: annulus.v1.TransitionStatus
-	(*EpochCount)(nil),                      // 71: annulus.v1.EpochCount
-	(*Skew)(nil),                            // 72: annulus.v1.Skew
-	(*RepartitionStatus)(nil),               // 73: annulus.v1.RepartitionStatus
-	(*BalanceStatus)(nil),                   // 74: annulus.v1.BalanceStatus
-	(*ExternalStatus)(nil),                  // 75: annulus.v1.ExternalStatus
-	(*EpochRef)(nil),                        // 76: annulus.v1.EpochRef
-	(MemberState)(0),                        // 77: annulus.v1.MemberState
-	(Availability)(0),                       // 78: annulus.v1.Availability
-	(*TlsStatus)(nil),                       // 79: annulus.v1.TlsStatus
-	(*SnapshotBytes)(nil),                   // 80: annulus.v1.SnapshotBytes
-	(*Load)(nil),                            // 81: annulus.v1.Load
-	(*UpgradeStatusRequest)(nil),            // 82: annulus.v1.UpgradeStatusRequest
-	(*FinalizeUpgradeRequest)(nil),          // 83: annulus.v1.FinalizeUpgradeRequest
-	(*VerifyStateRequest)(nil),              // 84: annulus.v1.VerifyStateRequest
-	(*AddServerRequest)(nil),                // 85: annulus.v1.AddServerRequest
-	(*RemoveServerRequest)(nil),             // 86: annulus.v1.RemoveServerRequest
-	(*ReplaceServerRequest)(nil),            // 87: annulus.v1.ReplaceServerRequest
-	(*SetServerAddressRequest)(nil),         // 88: annulus.v1.SetServerAddressRequest
-	(*TransferLeadershipRequest)(nil),       // 89: annulus.v1.TransferLeadershipRequest
-	(*SaveBackupRequest)(nil),               // 90: annulus.v1.SaveBackupRequest
-	(*IdentityRequest)(nil),                 // 91: annulus.v1.IdentityRequest
-	(*ListRevokedRequest)(nil),              // 92: annulus.v1.ListRevokedRequest
-	(*ListAuditRequest)(nil),                // 93: annulus.v1.ListAuditRequest
-	(*PlanRepartitionRequest)(nil),          // 94: annulus.v1.PlanRepartitionRequest
-	(*AbortRepartitionRequest)(nil),         // 95: annulus.v1.AbortRepartitionRequest
-	(*NodeTaskRequest)(nil),                 // 96: annulus.v1.NodeTaskRequest
-	(*SetBalanceRequest)(nil),               // 97: annulus.v1.SetBalanceRequest
-	(*DeleteRingRequest)(nil),               // 98: annulus.v1.DeleteRingRequest
-	(*ForgetNodeRequest)(nil),               // 99: annulus.v1.ForgetNodeRequest
-	(*SetRetentionRequest)(nil),             // 100: annulus.v1.SetRetentionRequest
-	(*MakePlanRequest)(nil),                 // 101: annulus.v1.MakePlanRequest
-	(*ListPlansRequest)(nil),                // 102: annulus.v1.ListPlansRequest
-	(*GetPlanRequest)(nil),                  // 103: annulus.v1.GetPlanRequest
-	(*PlanRequest)(nil),                     // 104: annulus.v1.PlanRequest
-	(*ExplainRangeRequest)(nil),             // 105: annulus.v1.ExplainRangeRequest
-	(*ExplainChangeRequest)(nil),            // 106: annulus.v1.ExplainChangeRequest
-	(*WhyKeptRequest)(nil),                  // 107: annulus.v1.WhyKeptRequest
-	(*GetRecoveryRequest)(nil),              // 108: annulus.v1.GetRecoveryRequest
-	(*AdoptRingRequest)(nil),                // 109: annulus.v1.AdoptRingRequest
-	(*DeclareNodeRequest)(nil),              // 110: annulus.v1.DeclareNodeRequest
-	(*SetAvailabilityRequest)(nil),          // 111: annulus.v1.SetAvailabilityRequest
-	(*SetOwnerRequest)(nil),                 // 112: annulus.v1.SetOwnerRequest
-	(*BeginRecoveryRequest)(nil),            // 113: annulus.v1.BeginRecoveryRequest
-	(*SetMoveLimitRequest)(nil),             // 114: annulus.v1.SetMoveLimitRequest
-	(*EvenOwnersRequest)(nil),               // 115: annulus.v1.EvenOwnersRequest
-	(*UpgradeStatus)(nil),                   // 116: annulus.v1.UpgradeStatus
-	(*FinalizeUpgradeResponse)(nil),         // 117: annulus.v1.FinalizeUpgradeResponse
-	(*VerifyStateResponse)(nil),             // 118: annulus.v1.VerifyStateResponse
-	(*ServerChangeResponse)(nil),            // 119: annulus.v1.ServerChangeResponse
-	(*BackupChunk)(nil),                     // 120: annulus.v1.BackupChunk
-	(*ListRevokedResponse)(nil),             // 121: annulus.v1.ListRevokedResponse
-	(*ListAuditResponse)(nil),               // 122: annulus.v1.ListAuditResponse
-	(*RepartitionPlan)(nil),                 // 123: annulus.v1.RepartitionPlan
-	(*NodeTaskResponse)(nil),                // 124: annulus.v1.NodeTaskResponse
-	(*ListPlansResponse)(nil),               // 125: annulus.v1.ListPlansResponse
-	(*GetPlanResponse)(nil),                 // 126: annulus.v1.GetPlanResponse
-	(*ExplainRangeResponse)(nil),            // 127: annulus.v1.ExplainRangeResponse
-	(*ExplainChangeResponse)(nil),           // 128: annulus.v1.ExplainChangeResponse
-	(*WhyKeptResponse)(nil),                 // 129: annulus.v1.WhyKeptResponse
-	(*RecoveryStatus)(nil),                  // 130: annulus.v1.RecoveryStatus
+	(*GetDecodedSnapshotRequest)(nil),       // 54: annulus.v1.GetDecodedSnapshotRequest
+	(*DecodedSnapshot)(nil),                 // 55: annulus.v1.DecodedSnapshot
+	(*ListEpochsRequest)(nil),               // 56: annulus.v1.ListEpochsRequest
+	(*ListEpochsResponse)(nil),              // 57: annulus.v1.ListEpochsResponse
+	(*SetLivenessRequest)(nil),              // 58: annulus.v1.SetLivenessRequest
+	(*InitClusterRequest_Server)(nil),       // 59: annulus.v1.InitClusterRequest.Server
+	(*ClusterStatus_Server)(nil),            // 60: annulus.v1.ClusterStatus.Server
+	(*OkToRestartResponse_Batch)(nil),       // 61: annulus.v1.OkToRestartResponse.Batch
+	(*OkToRestartResponse_Blocked)(nil),     // 62: annulus.v1.OkToRestartResponse.Blocked
+	(*OkToRestartResponse_HandingOver)(nil), // 63: annulus.v1.OkToRestartResponse.HandingOver
+	(*OkToRestartResponse_KeysAtRisk)(nil),  // 64: annulus.v1.OkToRestartResponse.KeysAtRisk
+	nil,                                     // 65: annulus.v1.RingStatus.NodeLoadEntry
+	(*DecodedSnapshot_Slot)(nil),            // 66: annulus.v1.DecodedSnapshot.Slot
+	(ReadMode)(0),                           // 67: annulus.v1.ReadMode
+	(*Freshness)(nil),                       // 68: annulus.v1.Freshness
+	(*SlotMap)(nil),                         // 69: annulus.v1.SlotMap
+	(*Burial)(nil),                          // 70: annulus.v1.Burial
+	(*SlotSpan)(nil),                        // 71: annulus.v1.SlotSpan
+	(*ChangeStatus)(nil),                    // 72: annulus.v1.ChangeStatus
+	(*TransitionStatus)(nil),                // 73: annulus.v1.TransitionStatus
+	(*EpochCount)(nil),                      // 74: annulus.v1.EpochCount
+	(*Skew)(nil),                            // 75: annulus.v1.Skew
+	(*RepartitionStatus)(nil),               // 76: annulus.v1.RepartitionStatus
+	(*BalanceStatus)(nil),                   // 77: annulus.v1.BalanceStatus
+	(*ExternalStatus)(nil),                  // 78: annulus.v1.ExternalStatus
+	(*EpochRef)(nil),                        // 79: annulus.v1.EpochRef
+	(MemberState)(0),                        // 80: annulus.v1.MemberState
+	(Availability)(0),                       // 81: annulus.v1.Availability
+	(*TlsStatus)(nil),                       // 82: annulus.v1.TlsStatus
+	(*SnapshotBytes)(nil),                   // 83: annulus.v1.SnapshotBytes
+	(*MemberSection)(nil),                   // 84: annulus.v1.MemberSection
+	(*Load)(nil),                            // 85: annulus.v1.Load
+	(*UpgradeStatusRequest)(nil),            // 86: annulus.v1.UpgradeStatusRequest
+	(*FinalizeUpgradeRequest)(nil),          // 87: annulus.v1.FinalizeUpgradeRequest
+	(*VerifyStateRequest)(nil),              // 88: annulus.v1.VerifyStateRequest
+	(*AddServerRequest)(nil),                // 89: annulus.v1.AddServerRequest
+	(*RemoveServerRequest)(nil),             // 90: annulus.v1.RemoveServerRequest
+	(*ReplaceServerRequest)(nil),            // 91: annulus.v1.ReplaceServerRequest
+	(*SetServerAddressRequest)(nil),         // 92: annulus.v1.SetServerAddressRequest
+	(*TransferLeadershipRequest)(nil),       // 93: annulus.v1.TransferLeadershipRequest
+	(*SaveBackupRequest)(nil),               // 94: annulus.v1.SaveBackupRequest
+	(*IdentityRequest)(nil),                 // 95: annulus.v1.IdentityRequest
+	(*ListRevokedRequest)(nil),              // 96: annulus.v1.ListRevokedRequest
+	(*ListAuditRequest)(nil),                // 97: annulus.v1.ListAuditRequest
+	(*PlanRepartitionRequest)(nil),          // 98: annulus.v1.PlanRepartitionRequest
+	(*AbortRepartitionRequest)(nil),         // 99: annulus.v1.AbortRepartitionRequest
+	(*NodeTaskRequest)(nil),                 // 100: annulus.v1.NodeTaskRequest
+	(*SetBalanceRequest)(nil),               // 101: annulus.v1.SetBalanceRequest
+	(*DeleteRingRequest)(nil),               // 102: annulus.v1.DeleteRingRequest
+	(*ForgetNodeRequest)(nil),               // 103: annulus.v1.ForgetNodeRequest
+	(*SetRetentionRequest)(nil),             // 104: annulus.v1.SetRetentionRequest
+	(*MakePlanRequest)(nil),                 // 105: annulus.v1.MakePlanRequest
+	(*ListPlansRequest)(nil),                // 106: annulus.v1.ListPlansRequest
+	(*GetPlanRequest)(nil),                  // 107: annulus.v1.GetPlanRequest
+	(*PlanRequest)(nil),                     // 108: annulus.v1.PlanRequest
+	(*ExplainRangeRequest)(nil),             // 109: annulus.v1.ExplainRangeRequest
+	(*ExplainChangeRequest)(nil),            // 110: annulus.v1.ExplainChangeRequest
+	(*WhyKeptRequest)(nil),                  // 111: annulus.v1.WhyKeptRequest
+	(*GetRecoveryRequest)(nil),              // 112: annulus.v1.GetRecoveryRequest
+	(*AdoptRingRequest)(nil),                // 113: annulus.v1.AdoptRingRequest
+	(*DeclareNodeRequest)(nil),              // 114: annulus.v1.DeclareNodeRequest
+	(*SetAvailabilityRequest)(nil),          // 115: annulus.v1.SetAvailabilityRequest
+	(*SetOwnerRequest)(nil),                 // 116: annulus.v1.SetOwnerRequest
+	(*BeginRecoveryRequest)(nil),            // 117: annulus.v1.BeginRecoveryRequest
+	(*SetMoveLimitRequest)(nil),             // 118: annulus.v1.SetMoveLimitRequest
+	(*EvenOwnersRequest)(nil),               // 119: annulus.v1.EvenOwnersRequest
+	(*UpgradeStatus)(nil),                   // 120: annulus.v1.UpgradeStatus
+	(*FinalizeUpgradeResponse)(nil),         // 121: annulus.v1.FinalizeUpgradeResponse
+	(*VerifyStateResponse)(nil),             // 122: annulus.v1.VerifyStateResponse
+	(*ServerChangeResponse)(nil),            // 123: annulus.v1.ServerChangeResponse
+	(*BackupChunk)(nil),                     // 124: annulus.v1.BackupChunk
+	(*ListRevokedResponse)(nil),             // 125: annulus.v1.ListRevokedResponse
+	(*ListAuditResponse)(nil),               // 126: annulus.v1.ListAuditResponse
+	(*RepartitionPlan)(nil),                 // 127: annulus.v1.RepartitionPlan
+	(*NodeTaskResponse)(nil),                // 128: annulus.v1.NodeTaskResponse
+	(*ListPlansResponse)(nil),               // 129: annulus.v1.ListPlansResponse
+	(*GetPlanResponse)(nil),                 // 130: annulus.v1.GetPlanResponse
+	(*ExplainRangeResponse)(nil),            // 131: annulus.v1.ExplainRangeResponse
+	(*ExplainChangeResponse)(nil),           // 132: annulus.v1.ExplainChangeResponse
+	(*WhyKeptResponse)(nil),                 // 133: annulus.v1.WhyKeptResponse
+	(*RecoveryStatus)(nil),                  // 134: annulus.v1.RecoveryStatus
 }
 var file_annulus_v1_admin_proto_depIdxs = []int32{
-	57,  // 0: annulus.v1.InitClusterRequest.servers:type_name -> annulus.v1.InitClusterRequest.Server
-	64,  // 1: annulus.v1.ClusterStatusRequest.mode:type_name -> annulus.v1.ReadMode
+	59,  // 0: annulus.v1.InitClusterRequest.servers:type_name -> annulus.v1.InitClusterRequest.Server
+	67,  // 1: annulus.v1.ClusterStatusRequest.mode:type_name -> annulus.v1.ReadMode
 	0,   // 2: annulus.v1.ClusterStatusRequest.rings:type_name -> annulus.v1.RingDetail
-	65,  // 3: annulus.v1.ClusterStatus.freshness:type_name -> annulus.v1.Freshness
-	58,  // 4: annulus.v1.ClusterStatus.servers:type_name -> annulus.v1.ClusterStatus.Server
+	68,  // 3: annulus.v1.ClusterStatus.freshness:type_name -> annulus.v1.Freshness
+	60,  // 4: annulus.v1.ClusterStatus.servers:type_name -> annulus.v1.ClusterStatus.Server
 	42,  // 5: annulus.v1.ClusterStatus.rings:type_name -> annulus.v1.RingStatus
 	8,   // 6: annulus.v1.CreateRingRequest.warm_up:type_name -> annulus.v1.WarmUp
 	8,   // 7: annulus.v1.SetWarmUpRequest.warm_up:type_name -> annulus.v1.WarmUp
-	66,  // 8: annulus.v1.FoundRingRequest.map:type_name -> annulus.v1.SlotMap
-	67,  // 9: annulus.v1.ReplaceNodeRequest.burial:type_name -> annulus.v1.Burial
-	67,  // 10: annulus.v1.RemoveNodeRequest.burial:type_name -> annulus.v1.Burial
-	68,  // 11: annulus.v1.PinRequest.slots:type_name -> annulus.v1.SlotSpan
-	68,  // 12: annulus.v1.UnpinRequest.slots:type_name -> annulus.v1.SlotSpan
-	65,  // 13: annulus.v1.OkToRestartResponse.freshness:type_name -> annulus.v1.Freshness
-	59,  // 14: annulus.v1.OkToRestartResponse.batches:type_name -> annulus.v1.OkToRestartResponse.Batch
-	60,  // 15: annulus.v1.OkToRestartResponse.blocked:type_name -> annulus.v1.OkToRestartResponse.Blocked
-	61,  // 16: annulus.v1.OkToRestartResponse.handing_over:type_name -> annulus.v1.OkToRestartResponse.HandingOver
-	62,  // 17: annulus.v1.OkToRestartResponse.keys_at_risk:type_name -> annulus.v1.OkToRestartResponse.KeysAtRisk
-	61,  // 18: annulus.v1.OkToRestartResponse.moving:type_name -> annulus.v1.OkToRestartResponse.HandingOver
-	64,  // 19: annulus.v1.ListChangesRequest.mode:type_name -> annulus.v1.ReadMode
-	65,  // 20: annulus.v1.ListChangesResponse.freshness:type_name -> annulus.v1.Freshness
-	69,  // 21: annulus.v1.ListChangesResponse.changes:type_name -> annulus.v1.ChangeStatus
-	68,  // 22: annulus.v1.SlotsAtRisk.lost:type_name -> annulus.v1.SlotSpan
-	68,  // 23: annulus.v1.SlotsAtRisk.empty:type_name -> annulus.v1.SlotSpan
-	64,  // 24: annulus.v1.ListRingsRequest.mode:type_name -> annulus.v1.ReadMode
-	65,  // 25: annulus.v1.ListRingsResponse.freshness:type_name -> annulus.v1.Freshness
+	69,  // 8: annulus.v1.FoundRingRequest.map:type_name -> annulus.v1.SlotMap
+	70,  // 9: annulus.v1.ReplaceNodeRequest.burial:type_name -> annulus.v1.Burial
+	70,  // 10: annulus.v1.RemoveNodeRequest.burial:type_name -> annulus.v1.Burial
+	71,  // 11: annulus.v1.PinRequest.slots:type_name -> annulus.v1.SlotSpan
+	71,  // 12: annulus.v1.UnpinRequest.slots:type_name -> annulus.v1.SlotSpan
+	68,  // 13: annulus.v1.OkToRestartResponse.freshness:type_name -> annulus.v1.Freshness
+	61,  // 14: annulus.v1.OkToRestartResponse.batches:type_name -> annulus.v1.OkToRestartResponse.Batch
+	62,  // 15: annulus.v1.OkToRestartResponse.blocked:type_name -> annulus.v1.OkToRestartResponse.Blocked
+	63,  // 16: annulus.v1.OkToRestartResponse.handing_over:type_name -> annulus.v1.OkToRestartResponse.HandingOver
+	64,  // 17: annulus.v1.OkToRestartResponse.keys_at_risk:type_name -> annulus.v1.OkToRestartResponse.KeysAtRisk
+	63,  // 18: annulus.v1.OkToRestartResponse.moving:type_name -> annulus.v1.OkToRestartResponse.HandingOver
+	67,  // 19: annulus.v1.ListChangesRequest.mode:type_name -> annulus.v1.ReadMode
+	68,  // 20: annulus.v1.ListChangesResponse.freshness:type_name -> annulus.v1.Freshness
+	72,  // 21: annulus.v1.ListChangesResponse.changes:type_name -> annulus.v1.ChangeStatus
+	71,  // 22: annulus.v1.SlotsAtRisk.lost:type_name -> annulus.v1.SlotSpan
+	71,  // 23: annulus.v1.SlotsAtRisk.empty:type_name -> annulus.v1.SlotSpan
+	67,  // 24: annulus.v1.ListRingsRequest.mode:type_name -> annulus.v1.ReadMode
+	68,  // 25: annulus.v1.ListRingsResponse.freshness:type_name -> annulus.v1.Freshness
 	42,  // 26: annulus.v1.ListRingsResponse.rings:type_name -> annulus.v1.RingStatus
-	64,  // 27: annulus.v1.GetRingRequest.mode:type_name -> annulus.v1.ReadMode
+	67,  // 27: annulus.v1.GetRingRequest.mode:type_name -> annulus.v1.ReadMode
 	50,  // 28: annulus.v1.RingStatus.nodes:type_name -> annulus.v1.NodeStatus
-	69,  // 29: annulus.v1.RingStatus.changes:type_name -> annulus.v1.ChangeStatus
-	70,  // 30: annulus.v1.RingStatus.transition:type_name -> annulus.v1.TransitionStatus
+	72,  // 29: annulus.v1.RingStatus.changes:type_name -> annulus.v1.ChangeStatus
+	73,  // 30: annulus.v1.RingStatus.transition:type_name -> annulus.v1.TransitionStatus
 	51,  // 31: annulus.v1.RingStatus.wave:type_name -> annulus.v1.WaveStatus
-	65,  // 32: annulus.v1.RingStatus.freshness:type_name -> annulus.v1.Freshness
-	71,  // 33: annulus.v1.RingStatus.watchers_at:type_name -> annulus.v1.EpochCount
-	71,  // 34: annulus.v1.RingStatus.nodes_at:type_name -> annulus.v1.EpochCount
+	68,  // 32: annulus.v1.RingStatus.freshness:type_name -> annulus.v1.Freshness
+	74,  // 33: annulus.v1.RingStatus.watchers_at:type_name -> annulus.v1.EpochCount
+	74,  // 34: annulus.v1.RingStatus.nodes_at:type_name -> annulus.v1.EpochCount
 	49,  // 35: annulus.v1.RingStatus.pins:type_name -> annulus.v1.PinStatus
 	8,   // 36: annulus.v1.RingStatus.warm_up:type_name -> annulus.v1.WarmUp
 	46,  // 37: annulus.v1.RingStatus.adoption:type_name -> annulus.v1.Adoption
-	63,  // 38: annulus.v1.RingStatus.node_load:type_name -> annulus.v1.RingStatus.NodeLoadEntry
-	72,  // 39: annulus.v1.RingStatus.keys_skew:type_name -> annulus.v1.Skew
-	72,  // 40: annulus.v1.RingStatus.bytes_skew:type_name -> annulus.v1.Skew
-	72,  // 41: annulus.v1.RingStatus.requests_skew:type_name -> annulus.v1.Skew
-	73,  // 42: annulus.v1.RingStatus.repartition:type_name -> annulus.v1.RepartitionStatus
+	65,  // 38: annulus.v1.RingStatus.node_load:type_name -> annulus.v1.RingStatus.NodeLoadEntry
+	75,  // 39: annulus.v1.RingStatus.keys_skew:type_name -> annulus.v1.Skew
+	75,  // 40: annulus.v1.RingStatus.bytes_skew:type_name -> annulus.v1.Skew
+	75,  // 41: annulus.v1.RingStatus.requests_skew:type_name -> annulus.v1.Skew
+	76,  // 42: annulus.v1.RingStatus.repartition:type_name -> annulus.v1.RepartitionStatus
 	45,  // 43: annulus.v1.RingStatus.conditions:type_name -> annulus.v1.Condition
 	43,  // 44: annulus.v1.RingStatus.projected:type_name -> annulus.v1.ProjectedRing
-	74,  // 45: annulus.v1.RingStatus.balance:type_name -> annulus.v1.BalanceStatus
+	77,  // 45: annulus.v1.RingStatus.balance:type_name -> annulus.v1.BalanceStatus
 	34,  // 46: annulus.v1.RingStatus.state_losses:type_name -> annulus.v1.StateLoss
-	75,  // 47: annulus.v1.RingStatus.external:type_name -> annulus.v1.ExternalStatus
+	78,  // 47: annulus.v1.RingStatus.external:type_name -> annulus.v1.ExternalStatus
 	2,   // 48: annulus.v1.RingStatus.health:type_name -> annulus.v1.Health
 	44,  // 49: annulus.v1.ProjectedRing.members:type_name -> annulus.v1.ProjectedMember
-	68,  // 50: annulus.v1.Condition.slots:type_name -> annulus.v1.SlotSpan
+	71,  // 50: annulus.v1.Condition.slots:type_name -> annulus.v1.SlotSpan
 	1,   // 51: annulus.v1.Condition.severity:type_name -> annulus.v1.Severity
 	48,  // 52: annulus.v1.Adoption.slowest:type_name -> annulus.v1.Watcher
 	47,  // 53: annulus.v1.Adoption.fork:type_name -> annulus.v1.Fork
-	76,  // 54: annulus.v1.Fork.held:type_name -> annulus.v1.EpochRef
-	68,  // 55: annulus.v1.PinStatus.slots:type_name -> annulus.v1.SlotSpan
-	77,  // 56: annulus.v1.NodeStatus.state:type_name -> annulus.v1.MemberState
-	78,  // 57: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
-	79,  // 58: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
-	64,  // 59: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
-	65,  // 60: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
-	80,  // 61: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
-	64,  // 62: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
-	65,  // 63: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
-	76,  // 64: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
-	79,  // 65: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
-	81,  // 66: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
-	3,   // 67: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
-	5,   // 68: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
-	82,  // 69: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
-	83,  // 70: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
-	84,  // 71: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
-	85,  // 72: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
-	86,  // 73: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
-	87,  // 74: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
-	88,  // 75: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
-	89,  // 76: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
-	90,  // 77: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
-	91,  // 78: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
-	91,  // 79: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
-	92,  // 80: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
-	93,  // 81: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
-	7,   // 82: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
-	10,  // 83: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
-	39,  // 84: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
-	41,  // 85: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
-	11,  // 86: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
-	12,  // 87: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
-	13,  // 88: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
-	14,  // 89: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
-	15,  // 90: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
-	16,  // 91: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
-	17,  // 92: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
-	18,  // 93: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
-	19,  // 94: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
-	94,  // 95: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
-	95,  // 96: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
-	20,  // 97: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
-	21,  // 98: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
-	22,  // 99: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
-	23,  // 100: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
-	29,  // 101: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
-	96,  // 102: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
-	26,  // 103: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
-	28,  // 104: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
-	25,  // 105: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
-	31,  // 106: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
-	37,  // 107: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
-	37,  // 108: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
-	36,  // 109: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
-	32,  // 110: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
-	33,  // 111: annulus.v1.Admin.SetSelfService:input_type -> annulus.v1.SetSelfServiceRequest
-	97,  // 112: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
-	35,  // 113: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
-	56,  // 114: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
-	98,  // 115: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
-	99,  // 116: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
-	100, // 117: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
-	9,   // 118: annulus.v1.Admin.SetWarmUp:input_type -> annulus.v1.SetWarmUpRequest
-	101, // 119: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
-	102, // 120: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
-	103, // 121: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
-	104, // 122: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
-	104, // 123: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
-	105, // 124: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
-	106, // 125: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
-	107, // 126: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
-	52,  // 127: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
-	54,  // 128: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
-	108, // 129: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
-	109, // 130: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
-	110, // 131: annulus.v1.Admin.DeclareNode:input_type -> annulus.v1.DeclareNodeRequest
-	111, // 132: annulus.v1.Admin.SetAvailability:input_type -> annulus.v1.SetAvailabilityRequest
-	112, // 133: annulus.v1.Admin.SetOwner:input_type -> annulus.v1.SetOwnerRequest
-	113, // 134: annulus.v1.Admin.BeginRecovery:input_type -> annulus.v1.BeginRecoveryRequest
-	114, // 135: annulus.v1.Admin.SetMoveLimit:input_type -> annulus.v1.SetMoveLimitRequest
-	115, // 136: annulus.v1.Admin.EvenOwners:input_type -> annulus.v1.EvenOwnersRequest
-	4,   // 137: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
-	6,   // 138: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
-	116, // 139: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
-	117, // 140: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
-	118, // 141: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
-	119, // 142: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
-	119, // 143: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
-	119, // 144: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
-	119, // 145: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
-	119, // 146: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
-	120, // 147: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
-	38,  // 148: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
-	38,  // 149: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
-	121, // 150: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
-	122, // 151: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
-	38,  // 152: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
-	38,  // 153: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
-	40,  // 154: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
-	42,  // 155: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
-	38,  // 156: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
-	38,  // 157: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
-	38,  // 158: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
-	38,  // 159: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
-	38,  // 160: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
-	38,  // 161: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
-	38,  // 162: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
-	38,  // 163: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
-	38,  // 164: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
-	123, // 165: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
-	38,  // 166: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
-	38,  // 167: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
-	38,  // 168: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
-	38,  // 169: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
-	24,  // 170: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
-	30,  // 171: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
-	124, // 172: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
-	27,  // 173: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
-	69,  // 174: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
-	38,  // 175: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
-	38,  // 176: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
-	38,  // 177: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
-	38,  // 178: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
-	38,  // 179: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
-	38,  // 180: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
-	38,  // 181: annulus.v1.Admin.SetSelfService:output_type -> annulus.v1.MutationResponse
-	38,  // 182: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
-	74,  // 183: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
-	38,  // 184: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
-	38,  // 185: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
-	38,  // 186: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
-	38,  // 187: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
-	38,  // 188: annulus.v1.Admin.SetWarmUp:output_type -> annulus.v1.MutationResponse
-	38,  // 189: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
-	125, // 190: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
-	126, // 191: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
-	38,  // 192: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
-	38,  // 193: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
-	127, // 194: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
-	128, // 195: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
-	129, // 196: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
-	53,  // 197: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
-	55,  // 198: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
-	130, // 199: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
-	38,  // 200: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
-	38,  // 201: annulus.v1.Admin.DeclareNode:output_type -> annulus.v1.MutationResponse
-	38,  // 202: annulus.v1.Admin.SetAvailability:output_type -> annulus.v1.MutationResponse
-	38,  // 203: annulus.v1.Admin.SetOwner:output_type -> annulus.v1.MutationResponse
-	38,  // 204: annulus.v1.Admin.BeginRecovery:output_type -> annulus.v1.MutationResponse
-	38,  // 205: annulus.v1.Admin.SetMoveLimit:output_type -> annulus.v1.MutationResponse
-	38,  // 206: annulus.v1.Admin.EvenOwners:output_type -> annulus.v1.MutationResponse
-	137, // [137:207] is the sub-list for method output_type
-	67,  // [67:137] is the sub-list for method input_type
-	67,  // [67:67] is the sub-list for extension type_name
-	67,  // [67:67] is the sub-list for extension extendee
-	0,   // [0:67] is the sub-list for field type_name
+	79,  // 54: annulus.v1.Fork.held:type_name -> annulus.v1.EpochRef
+	71,  // 55: annulus.v1.PinStatus.slots:type_name -> annulus.v1.SlotSpan
+	80,  // 56: annulus.v1.NodeStatus.state:type_name -> annulus.v1.MemberState
+	81,  // 57: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
+	82,  // 58: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
+	67,  // 59: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
+	68,  // 60: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
+	83,  // 61: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
+	67,  // 62: annulus.v1.GetDecodedSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
+	68,  // 63: annulus.v1.DecodedSnapshot.freshness:type_name -> annulus.v1.Freshness
+	84,  // 64: annulus.v1.DecodedSnapshot.members:type_name -> annulus.v1.MemberSection
+	66,  // 65: annulus.v1.DecodedSnapshot.slots:type_name -> annulus.v1.DecodedSnapshot.Slot
+	67,  // 66: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
+	68,  // 67: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
+	79,  // 68: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
+	82,  // 69: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
+	85,  // 70: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
+	3,   // 71: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
+	5,   // 72: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
+	86,  // 73: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
+	87,  // 74: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
+	88,  // 75: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
+	89,  // 76: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
+	90,  // 77: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
+	91,  // 78: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
+	92,  // 79: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
+	93,  // 80: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
+	94,  // 81: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
+	95,  // 82: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
+	95,  // 83: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
+	96,  // 84: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
+	97,  // 85: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
+	7,   // 86: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
+	10,  // 87: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
+	39,  // 88: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
+	41,  // 89: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
+	11,  // 90: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
+	12,  // 91: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
+	13,  // 92: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
+	14,  // 93: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
+	15,  // 94: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
+	16,  // 95: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
+	17,  // 96: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
+	18,  // 97: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
+	19,  // 98: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
+	98,  // 99: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
+	99,  // 100: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
+	20,  // 101: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
+	21,  // 102: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
+	22,  // 103: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
+	23,  // 104: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
+	29,  // 105: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
+	100, // 106: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
+	26,  // 107: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
+	28,  // 108: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
+	25,  // 109: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
+	31,  // 110: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
+	37,  // 111: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
+	37,  // 112: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
+	36,  // 113: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
+	32,  // 114: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
+	33,  // 115: annulus.v1.Admin.SetSelfService:input_type -> annulus.v1.SetSelfServiceRequest
+	101, // 116: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
+	35,  // 117: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
+	58,  // 118: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
+	102, // 119: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
+	103, // 120: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
+	104, // 121: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
+	9,   // 122: annulus.v1.Admin.SetWarmUp:input_type -> annulus.v1.SetWarmUpRequest
+	105, // 123: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
+	106, // 124: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
+	107, // 125: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
+	108, // 126: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
+	108, // 127: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
+	109, // 128: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
+	110, // 129: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
+	111, // 130: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
+	52,  // 131: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
+	54,  // 132: annulus.v1.Admin.GetDecodedSnapshot:input_type -> annulus.v1.GetDecodedSnapshotRequest
+	56,  // 133: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
+	112, // 134: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
+	113, // 135: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
+	114, // 136: annulus.v1.Admin.DeclareNode:input_type -> annulus.v1.DeclareNodeRequest
+	115, // 137: annulus.v1.Admin.SetAvailability:input_type -> annulus.v1.SetAvailabilityRequest
+	116, // 138: annulus.v1.Admin.SetOwner:input_type -> annulus.v1.SetOwnerRequest
+	117, // 139: annulus.v1.Admin.BeginRecovery:input_type -> annulus.v1.BeginRecoveryRequest
+	118, // 140: annulus.v1.Admin.SetMoveLimit:input_type -> annulus.v1.SetMoveLimitRequest
+	119, // 141: annulus.v1.Admin.EvenOwners:input_type -> annulus.v1.EvenOwnersRequest
+	4,   // 142: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
+	6,   // 143: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
+	120, // 144: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
+	121, // 145: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
+	122, // 146: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
+	123, // 147: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
+	123, // 148: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
+	123, // 149: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
+	123, // 150: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
+	123, // 151: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
+	124, // 152: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
+	38,  // 153: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
+	38,  // 154: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
+	125, // 155: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
+	126, // 156: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
+	38,  // 157: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
+	38,  // 158: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
+	40,  // 159: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
+	42,  // 160: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
+	38,  // 161: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
+	38,  // 162: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
+	38,  // 163: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
+	38,  // 164: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
+	38,  // 165: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
+	38,  // 166: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
+	38,  // 167: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
+	38,  // 168: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
+	38,  // 169: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
+	127, // 170: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
+	38,  // 171: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
+	38,  // 172: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
+	38,  // 173: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
+	38,  // 174: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
+	24,  // 175: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
+	30,  // 176: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
+	128, // 177: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
+	27,  // 178: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
+	72,  // 179: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
+	38,  // 180: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
+	38,  // 181: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
+	38,  // 182: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
+	38,  // 183: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
+	38,  // 184: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
+	38,  // 185: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
+	38,  // 186: annulus.v1.Admin.SetSelfService:output_type -> annulus.v1.MutationResponse
+	38,  // 187: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
+	77,  // 188: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
+	38,  // 189: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
+	38,  // 190: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
+	38,  // 191: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
+	38,  // 192: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
+	38,  // 193: annulus.v1.Admin.SetWarmUp:output_type -> annulus.v1.MutationResponse
+	38,  // 194: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
+	129, // 195: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
+	130, // 196: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
+	38,  // 197: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
+	38,  // 198: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
+	131, // 199: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
+	132, // 200: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
+	133, // 201: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
+	53,  // 202: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
+	55,  // 203: annulus.v1.Admin.GetDecodedSnapshot:output_type -> annulus.v1.DecodedSnapshot
+	57,  // 204: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
+	134, // 205: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
+	38,  // 206: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
+	38,  // 207: annulus.v1.Admin.DeclareNode:output_type -> annulus.v1.MutationResponse
+	38,  // 208: annulus.v1.Admin.SetAvailability:output_type -> annulus.v1.MutationResponse
+	38,  // 209: annulus.v1.Admin.SetOwner:output_type -> annulus.v1.MutationResponse
+	38,  // 210: annulus.v1.Admin.BeginRecovery:output_type -> annulus.v1.MutationResponse
+	38,  // 211: annulus.v1.Admin.SetMoveLimit:output_type -> annulus.v1.MutationResponse
+	38,  // 212: annulus.v1.Admin.EvenOwners:output_type -> annulus.v1.MutationResponse
+	142, // [142:213] is the sub-list for method output_type
+	71,  // [71:142] is the sub-list for method input_type
+	71,  // [71:71] is the sub-list for extension type_name
+	71,  // [71:71] is the sub-list for extension extendee
+	0,   // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_admin_proto_init() }
@@ -6368,15 +6797,18 @@ func file_annulus_v1_admin_proto_init() {
 	file_annulus_v1_admin_proto_msgTypes[43].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[45].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[47].OneofWrappers = []any{}
-	file_annulus_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[57].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[63].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_annulus_v1_admin_proto_rawDesc), len(file_annulus_v1_admin_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   61,
+			NumMessages:   64,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

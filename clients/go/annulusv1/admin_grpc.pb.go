@@ -80,6 +80,7 @@ const (
 	Admin_ExplainChange_FullMethodName      = "/annulus.v1.Admin/ExplainChange"
 	Admin_WhyKept_FullMethodName            = "/annulus.v1.Admin/WhyKept"
 	Admin_GetSnapshot_FullMethodName        = "/annulus.v1.Admin/GetSnapshot"
+	Admin_GetDecodedSnapshot_FullMethodName = "/annulus.v1.Admin/GetDecodedSnapshot"
 	Admin_ListEpochs_FullMethodName         = "/annulus.v1.Admin/ListEpochs"
 	Admin_GetRecovery_FullMethodName        = "/annulus.v1.Admin/GetRecovery"
 	Admin_AdoptRing_FullMethodName          = "/annulus.v1.Admin/AdoptRing"
@@ -206,7 +207,10 @@ type AdminClient interface {
 	ExplainChange(ctx context.Context, in *ExplainChangeRequest, opts ...grpc.CallOption) (*ExplainChangeResponse, error)
 	// Shows why retained replicas have not been deleted yet.
 	WhyKept(ctx context.Context, in *WhyKeptRequest, opts ...grpc.CallOption) (*WhyKeptResponse, error)
+	// A stored epoch as the bytes that its checksum covers.
 	GetSnapshot(ctx context.Context, in *GetSnapshotRequest, opts ...grpc.CallOption) (*GetSnapshotResponse, error)
+	// A stored epoch in readable form, with one page of its slots. Can wait for a new epoch.
+	GetDecodedSnapshot(ctx context.Context, in *GetDecodedSnapshotRequest, opts ...grpc.CallOption) (*DecodedSnapshot, error)
 	// The stored epochs of a ring with their checksums, oldest first.
 	ListEpochs(ctx context.Context, in *ListEpochsRequest, opts ...grpc.CallOption) (*ListEpochsResponse, error)
 	// Compares the servers' layout of a ring in recovery with what its nodes hold.
@@ -855,6 +859,16 @@ func (c *adminClient) GetSnapshot(ctx context.Context, in *GetSnapshotRequest, o
 	return out, nil
 }
 
+func (c *adminClient) GetDecodedSnapshot(ctx context.Context, in *GetDecodedSnapshotRequest, opts ...grpc.CallOption) (*DecodedSnapshot, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DecodedSnapshot)
+	err := c.cc.Invoke(ctx, Admin_GetDecodedSnapshot_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminClient) ListEpochs(ctx context.Context, in *ListEpochsRequest, opts ...grpc.CallOption) (*ListEpochsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListEpochsResponse)
@@ -1060,7 +1074,10 @@ type AdminServer interface {
 	ExplainChange(context.Context, *ExplainChangeRequest) (*ExplainChangeResponse, error)
 	// Shows why retained replicas have not been deleted yet.
 	WhyKept(context.Context, *WhyKeptRequest) (*WhyKeptResponse, error)
+	// A stored epoch as the bytes that its checksum covers.
 	GetSnapshot(context.Context, *GetSnapshotRequest) (*GetSnapshotResponse, error)
+	// A stored epoch in readable form, with one page of its slots. Can wait for a new epoch.
+	GetDecodedSnapshot(context.Context, *GetDecodedSnapshotRequest) (*DecodedSnapshot, error)
 	// The stored epochs of a ring with their checksums, oldest first.
 	ListEpochs(context.Context, *ListEpochsRequest) (*ListEpochsResponse, error)
 	// Compares the servers' layout of a ring in recovery with what its nodes hold.
@@ -1272,6 +1289,9 @@ func (UnimplementedAdminServer) WhyKept(context.Context, *WhyKeptRequest) (*WhyK
 }
 func (UnimplementedAdminServer) GetSnapshot(context.Context, *GetSnapshotRequest) (*GetSnapshotResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetSnapshot not implemented")
+}
+func (UnimplementedAdminServer) GetDecodedSnapshot(context.Context, *GetDecodedSnapshotRequest) (*DecodedSnapshot, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetDecodedSnapshot not implemented")
 }
 func (UnimplementedAdminServer) ListEpochs(context.Context, *ListEpochsRequest) (*ListEpochsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListEpochs not implemented")
@@ -2412,6 +2432,24 @@ func _Admin_GetSnapshot_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_GetDecodedSnapshot_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetDecodedSnapshotRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).GetDecodedSnapshot(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_GetDecodedSnapshot_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).GetDecodedSnapshot(ctx, req.(*GetDecodedSnapshotRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Admin_ListEpochs_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListEpochsRequest)
 	if err := dec(in); err != nil {
@@ -2820,6 +2858,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetSnapshot",
 			Handler:    _Admin_GetSnapshot_Handler,
+		},
+		{
+			MethodName: "GetDecodedSnapshot",
+			Handler:    _Admin_GetDecodedSnapshot_Handler,
 		},
 		{
 			MethodName: "ListEpochs",

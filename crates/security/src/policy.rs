@@ -121,7 +121,7 @@ pub fn lookup(path: &str) -> Option<Policy> {
 
 fn admin(method: &str) -> Option<Policy> {
     Some(match method {
-        "GetSnapshot" => read(EVERYONE, Scope::RingInField1),
+        "GetSnapshot" | "GetDecodedSnapshot" => read(EVERYONE, Scope::RingInField1),
         "GetClusterStatus" | "GetUpgradeStatus" | "ListRings" => read(VIEWERS, Scope::Handler),
         // The handlers of these admit a node only for its own join and drain, on a ring that allows that.
         "JoinNode" | "DrainNode" | "AbortChange" => {

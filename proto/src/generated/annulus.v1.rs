@@ -4226,6 +4226,94 @@ pub struct GetSnapshotResponse {
     pub snapshot: ::core::option::Option<SnapshotBytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetDecodedSnapshotRequest {
+    #[prost(string, tag = "1")]
+    pub ring: ::prost::alloc::string::String,
+    #[prost(enumeration = "ReadMode", tag = "2")]
+    pub mode: i32,
+    /// 0 = the newest.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+    /// First wait until the ring has a newer epoch than this one. 0 = do not wait.
+    #[prost(uint64, tag = "4")]
+    pub after_epoch: u64,
+    /// The generation of `after_epoch`; 0 = the current one. Every epoch of a later generation is newer.
+    #[prost(uint64, tag = "5")]
+    pub after_generation: u64,
+    /// Stop waiting after this long, and answer anyway. Absent = wait until the call's deadline.
+    #[prost(uint64, optional, tag = "6")]
+    pub timeout_ms: ::core::option::Option<u64>,
+    /// The page of slots. Its size is 0 to 16,384; absent = 1,024.
+    #[prost(uint32, tag = "7")]
+    pub first_slot: u32,
+    #[prost(uint32, optional, tag = "8")]
+    pub page_size: ::core::option::Option<u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DecodedSnapshot {
+    #[prost(message, optional, tag = "1")]
+    pub freshness: ::core::option::Option<Freshness>,
+    /// In hexadecimal, like the checksums.
+    #[prost(string, tag = "2")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub ring: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub generation: u64,
+    #[prost(uint64, tag = "5")]
+    pub epoch: u64,
+    #[prost(string, tag = "6")]
+    pub checksum: ::prost::alloc::string::String,
+    #[prost(string, tag = "7")]
+    pub previous_checksum: ::prost::alloc::string::String,
+    /// These are as in SnapshotHeader, except that `layout` is its `strategy` and is never empty.
+    #[prost(uint64, tag = "8")]
+    pub created_at_ms: u64,
+    #[prost(string, tag = "9")]
+    pub hash: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "10")]
+    pub seed: u64,
+    #[prost(string, tag = "11")]
+    pub layout: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "12")]
+    pub rf: u32,
+    #[prost(uint32, tag = "13")]
+    pub w: u32,
+    #[prost(uint32, tag = "14")]
+    pub r: u32,
+    #[prost(uint32, tag = "15")]
+    pub slot_count: u32,
+    /// The step of the running transition, such as "copying". Empty if none runs.
+    #[prost(string, tag = "16")]
+    pub step: ::prost::alloc::string::String,
+    /// All members, sorted by node ID.
+    #[prost(message, repeated, tag = "17")]
+    pub members: ::prost::alloc::vec::Vec<MemberSection>,
+    #[prost(message, repeated, tag = "18")]
+    pub slots: ::prost::alloc::vec::Vec<decoded_snapshot::Slot>,
+    /// The `first_slot` of the next page; absent after the last. Ask for that page with this `epoch`.
+    #[prost(uint32, optional, tag = "19")]
+    pub next_slot: ::core::option::Option<u32>,
+}
+/// Nested message and enum types in `DecodedSnapshot`.
+pub mod decoded_snapshot {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Slot {
+        /// Always set, so that JSON shows slot 0 too.
+        #[prost(uint32, optional, tag = "1")]
+        pub slot: ::core::option::Option<u32>,
+        /// The replicas that may serve reads, with the owner first.
+        #[prost(string, repeated, tag = "2")]
+        pub read_set: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// The nodes that must receive a write.
+        #[prost(string, repeated, tag = "3")]
+        pub write_set: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// The replica set that the running transition gives the slot. Empty if it does not change the slot.
+        #[prost(string, repeated, tag = "4")]
+        pub target: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListEpochsRequest {
     #[prost(string, tag = "1")]
     pub ring: ::prost::alloc::string::String,
@@ -5902,6 +5990,7 @@ pub mod admin_client {
             req.extensions_mut().insert(GrpcMethod::new("annulus.v1.Admin", "WhyKept"));
             self.inner.unary(req, path, codec).await
         }
+        /// A stored epoch as the bytes that its checksum covers.
         pub async fn get_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::GetSnapshotRequest>,
@@ -5924,6 +6013,31 @@ pub mod admin_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("annulus.v1.Admin", "GetSnapshot"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// A stored epoch in readable form, with one page of its slots. Can wait for a new epoch.
+        pub async fn get_decoded_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetDecodedSnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DecodedSnapshot>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.v1.Admin/GetDecodedSnapshot",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("annulus.v1.Admin", "GetDecodedSnapshot"));
             self.inner.unary(req, path, codec).await
         }
         /// The stored epochs of a ring with their checksums, oldest first.
@@ -6608,6 +6722,7 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::WhyKeptRequest>,
         ) -> std::result::Result<tonic::Response<super::WhyKeptResponse>, tonic::Status>;
+        /// A stored epoch as the bytes that its checksum covers.
         async fn get_snapshot(
             &self,
             request: tonic::Request<super::GetSnapshotRequest>,
@@ -6615,6 +6730,11 @@ pub mod admin_server {
             tonic::Response<super::GetSnapshotResponse>,
             tonic::Status,
         >;
+        /// A stored epoch in readable form, with one page of its slots. Can wait for a new epoch.
+        async fn get_decoded_snapshot(
+            &self,
+            request: tonic::Request<super::GetDecodedSnapshotRequest>,
+        ) -> std::result::Result<tonic::Response<super::DecodedSnapshot>, tonic::Status>;
         /// The stored epochs of a ring with their checksums, oldest first.
         async fn list_epochs(
             &self,
@@ -9405,6 +9525,51 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSnapshotSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/annulus.v1.Admin/GetDecodedSnapshot" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetDecodedSnapshotSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::GetDecodedSnapshotRequest>
+                    for GetDecodedSnapshotSvc<T> {
+                        type Response = super::DecodedSnapshot;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetDecodedSnapshotRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::get_decoded_snapshot(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetDecodedSnapshotSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -19,8 +19,8 @@ use crate::{
     hints,
 };
 
-/// While [`wait`] sees no new log entry for its ring, it checks this often that the server still has a leader.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// While a waiting call sees no new log entry for its ring, it checks this often that the server still has a leader.
+pub(super) const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long [`abort`] waits for a node that seems dead, but may only be reconnecting.
 const RECONNECT_GRACE: Duration = Duration::from_secs(2);
 

@@ -8,6 +8,7 @@ mod backup;
 mod balance;
 mod change;
 mod cluster;
+mod decoded_snapshot;
 mod earlier;
 mod explain;
 pub(super) mod external;

@@ -4,8 +4,8 @@ use annulus_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::{
-    Admin, access, audit, backup, balance, change, cluster, explain, external, node, plan,
-    recovery, repartition, ring, risk, self_service, servers, task, upgrade, verify,
+    Admin, access, audit, backup, balance, change, cluster, decoded_snapshot, explain, external,
+    node, plan, recovery, repartition, ring, risk, self_service, servers, task, upgrade, verify,
 };
 use crate::api::forwarding::Call;
 
@@ -88,6 +88,7 @@ service! {
     ring_reads {
         get_ring(GetRingRequest) -> RingStatus = ring::get;
         get_snapshot(GetSnapshotRequest) -> GetSnapshotResponse = ring::snapshot;
+        get_decoded_snapshot(GetDecodedSnapshotRequest) -> DecodedSnapshot = decoded_snapshot::get;
         list_epochs(ListEpochsRequest) -> ListEpochsResponse = ring::epochs;
         get_recovery(GetRecoveryRequest) -> RecoveryStatus = recovery::status;
         ok_to_restart(OkToRestartRequest) -> OkToRestartResponse = node::ok_to_restart;
