@@ -32,7 +32,7 @@ pub use dial::{Expect, handshake_failure, is_wrong_role};
 pub use error::Error;
 pub use expiry::Expiry;
 #[cfg(feature = "server")]
-pub use gate::{Connection, Gate, Incoming};
+pub use gate::{Connection, Gate, Incoming, Upload};
 pub use identity::{Identity, Role};
 #[cfg(feature = "issue")]
 pub use issue::{Authority, CA_VALIDITY, CERT_VALIDITY, Coverage, Issued};

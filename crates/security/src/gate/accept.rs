@@ -53,6 +53,24 @@ pub struct ConnectInfo {
 pub struct Accepted {
     info: ConnectInfo,
     gate: Option<Arc<Shared>>,
+    is_http2: bool,
+}
+
+impl Connection {
+    /// Whether the TLS handshake chose HTTP/2. The server must then speak first, because our clients wait for that
+    /// as proof that it has accepted their certificates.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn negotiated_http2(&self) -> bool {
+        self.check.is_http2
+    }
+}
+
+/// A stream after its TLS handshake, if it has one.
+struct Opened {
+    io: Pin<Box<dyn Io>>,
+    authentication: Authentication,
+    is_http2: bool,
 }
 
 impl Drop for Accepted {
@@ -98,7 +116,11 @@ pub(super) fn unchecked(socket: TcpStream) -> Connection {
     };
     Checked {
         io: Box::pin(Socket::new(socket)),
-        check: Accepted { info, gate: None },
+        check: Accepted {
+            info,
+            gate: None,
+            is_http2: false,
+        },
     }
 }
 
@@ -129,47 +151,57 @@ pub(super) fn incoming(
 async fn accept(gate: Arc<Shared>, socket: TcpStream) -> Option<Connection> {
     let tcp = socket.connect_info();
     let session = gate.connections.open(tcp.remote_addr?);
-    let check = Accepted {
+    let mut check = Accepted {
         info: ConnectInfo {
             tcp,
             session: Some(session.clone()),
         },
         gate: Some(gate.clone()),
+        is_http2: false,
     };
     if let Some(remote) = gate.connections.evict(gate.limits.pending_connections) {
         let failure = Failure::new("overload", "too many unauthenticated connections");
         gate.report.handshake_failed(remote, None, &failure);
     }
-    let (io, authentication) = tokio::select! {
+    let Opened {
+        io,
+        authentication,
+        is_http2,
+    } = tokio::select! {
         () = poll_fn(|cx| session.poll_closed(cx)) => return None,
         outcome = handshake(&gate, &session, socket) => outcome?,
     };
     session.authentication.set(authentication).ok()?;
+    check.is_http2 = is_http2;
     Some(Checked { io, check })
 }
 
-async fn handshake(
-    gate: &Shared,
-    session: &Session,
-    socket: TcpStream,
-) -> Option<(Pin<Box<dyn Io>>, Authentication)> {
+async fn handshake(gate: &Shared, session: &Session, socket: TcpStream) -> Option<Opened> {
     let mut first = [0];
     if socket.peek(&mut first).await.ok()? == 0 {
         return None;
     }
     let socket = Socket::new(socket);
-    // Plaintext reaches HTTP/2 in every mode, so that a refusal can say why.
+    // Plaintext reaches HTTP in every mode, so that a refusal can say why.
     if first != [HANDSHAKE_RECORD] {
-        return Some((Box::pin(socket), Authentication::Plaintext));
+        return Some(Opened {
+            io: Box::pin(socket),
+            authentication: Authentication::Plaintext,
+            is_http2: false,
+        });
     }
     let credentials = gate.tls.current();
     let verifier = Verifier::new(credentials.clone());
     // Boxed to keep the task of an idle socket small.
-    match Box::pin(verifier.acceptor().accept(socket).into_fallible()).await {
+    match Box::pin(verifier.acceptor(gate.http1).accept(socket).into_fallible()).await {
         Ok(stream) => {
             let authentication = Peer::new(stream.get_ref().1, &credentials)
                 .map_or_else(Authentication::NoIdentity, Authentication::Peer);
-            Some((Box::pin(stream), authentication))
+            Some(Opened {
+                is_http2: stream.get_ref().1.alpn_protocol() == Some(b"h2"),
+                io: Box::pin(stream),
+                authentication,
+            })
         }
         Err((error, mut socket)) => {
             gate.report

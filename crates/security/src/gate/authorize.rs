@@ -8,7 +8,7 @@ use http_body_util::BodyExt as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Code, Status};
 
-use super::{Shared, accept::ConnectInfo, connections::Authentication, request};
+use super::{Shared, Upload, accept::ConnectInfo, connections::Authentication, request};
 use crate::{
     CALLER_HEADER, Caller, Identity, Mode, Role,
     caller::{ANONYMOUS, printable},
@@ -45,7 +45,11 @@ async fn admit(
         return Ok(None);
     };
     let policy = authorize(gate, data_services, &caller, identity, request.uri().path())?;
-    let Some(quota) = gate.quotas.of(Some(identity)) else {
+    let quota = gate.quotas.of(Some(identity));
+    if let Some(upload) = request.extensions().get::<Upload>() {
+        upload.charge_to(caller.clone(), quota.clone());
+    }
+    let Some(quota) = quota else {
         // A server has neither quotas nor ring limits.
         return Ok(None);
     };

@@ -7,6 +7,7 @@ mod quota;
 mod report;
 mod request;
 mod socket;
+mod upload;
 mod verifier;
 
 use std::{fmt, io, sync::Arc};
@@ -17,9 +18,14 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpStream;
 use tonic::service::Routes;
 
-pub use self::accept::Connection;
-use self::{connections::Connections, quota::Quotas, report::Report};
-use crate::{Limits, Tls, requirement::Requirement};
+use self::{
+    accept::ConnectInfo,
+    connections::{Authentication, Connections},
+    quota::Quotas,
+    report::Report,
+};
+pub use self::{accept::Connection, upload::Upload};
+use crate::{Limits, Mode, Tls, requirement::Requirement};
 
 /// Connections for tonic's `serve_with_incoming`.
 pub type Incoming = BoxStream<'static, io::Result<Connection>>;
@@ -34,6 +40,8 @@ struct Shared {
     tls: Tls,
     limits: Limits,
     ring: Option<String>,
+    /// Whether ALPN also offers HTTP/1.1.
+    http1: bool,
     connections: Connections,
     quotas: Quotas,
     report: Report,
@@ -43,7 +51,14 @@ impl Gate {
     /// Creates the access control for the listener of a server or relay.
     #[must_use]
     pub fn new(tls: Option<Tls>, limits: Limits) -> Self {
-        Self::build(tls, limits, None)
+        Self::build(tls, limits, None, false)
+    }
+
+    /// As [`Self::new`], for a listener that also serves HTTP/1.1.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_http1(tls: Option<Tls>, limits: Limits) -> Self {
+        Self::build(tls, limits, None, true)
     }
 
     /// Creates the access control for the listener of a data node of `ring`.
@@ -52,15 +67,16 @@ impl Gate {
         if let Some(tls) = &tls {
             tls.require(Requirement::Ring(ring.to_owned()));
         }
-        Self::build(tls, limits, Some(ring.to_owned()))
+        Self::build(tls, limits, Some(ring.to_owned()), false)
     }
 
-    fn build(tls: Option<Tls>, limits: Limits, ring: Option<String>) -> Self {
+    fn build(tls: Option<Tls>, limits: Limits, ring: Option<String>, http1: bool) -> Self {
         Self(tls.map(|tls| {
             Arc::new(Shared {
                 tls,
                 limits,
                 ring,
+                http1,
                 connections: Connections::default(),
                 quotas: Quotas::new(limits),
                 report: Report::new(),
@@ -115,6 +131,18 @@ impl Gate {
             )
         });
         router.layer(layer).into()
+    }
+
+    /// Whether this gate would serve the request with these extensions without a certificate.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn admits_as_plaintext(&self, extensions: &http::Extensions) -> bool {
+        let info = extensions.get::<ConnectInfo>();
+        let authentication = info.and_then(|info| info.session.as_ref()?.authentication.get());
+        self.tls().is_none_or(|tls| {
+            tls.mode() != Mode::Require
+                && matches!(authentication, None | Some(Authentication::Plaintext))
+        })
     }
 
     /// Adds expiry, handshake and denial metrics, if TLS is configured.

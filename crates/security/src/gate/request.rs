@@ -45,6 +45,15 @@ pub(super) async fn receive(
             .then_some(bytes)
             .ok_or_else(malformed)
     };
+    in_time(caller, limits, read).await
+}
+
+/// Fails a request whose `read` takes too long.
+pub(super) async fn in_time<T>(
+    caller: &Caller,
+    limits: &Limits,
+    read: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     let limit = limits.handshake_timeout;
     timeout(limit, read).await.map_err(|_| {
         let message = format!("the request did not arrive within {limit:?}");
@@ -53,7 +62,11 @@ pub(super) async fn receive(
 }
 
 /// Appends whole frames until `bytes` has `length` bytes or the body ends.
-async fn read_up_to(body: &mut Body, bytes: &mut Vec<u8>, length: usize) -> Result<(), Status> {
+pub(super) async fn read_up_to(
+    body: &mut Body,
+    bytes: &mut Vec<u8>,
+    length: usize,
+) -> Result<(), Status> {
     while bytes.len() < length
         && let Some(frame) = body.frame().await
     {

@@ -36,7 +36,7 @@ impl Verifier {
         })
     }
 
-    pub fn acceptor(self: &Arc<Self>) -> TlsAcceptor {
+    pub fn acceptor(self: &Arc<Self>, http1: bool) -> TlsAcceptor {
         let Credentials { client, key, .. } = &*self.credentials;
         let mut config = ServerConfig::builder_with_provider(client.crypto_provider().clone())
             .with_protocol_versions(&[&TLS13])
@@ -44,6 +44,9 @@ impl Verifier {
             .with_client_cert_verifier(self.clone())
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone())));
         config.alpn_protocols.clone_from(&client.alpn_protocols);
+        if http1 {
+            config.alpn_protocols.push(b"http/1.1".to_vec());
+        }
         // A resumed session would skip certificate verification.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
