@@ -20,6 +20,8 @@ const STATUS: &str = "control-plane/src/api/status.rs";
 const SOURCES: &[&str] = &[
     STATUS,
     "control-plane/src/api/agent/handshake.rs",
+    "control-plane/src/api/json/browsers.rs",
+    "control-plane/src/api/json/error.rs",
     "control-plane/src/raft/reconfigure.rs",
     "crates/security/src/caller.rs",
     "crates/security/src/gate/authorize.rs",
@@ -28,7 +30,7 @@ const SOURCES: &[&str] = &[
 
 /// The reasons that have no `ApiError` variant of the same name to take a code and a meaning from.
 const OTHER_ROWS: &str = "\
-| `AccessDenied` | `PERMISSION_DENIED` | The caller's role or ring limit does not allow the call. |
+| `AccessDenied` | `PERMISSION_DENIED` | The caller's role or ring limit does not allow the call, or the server takes no JSON from this caller. |
 | `AlreadyInitialised` | `FAILED_PRECONDITION` | This server already belongs to a cluster. |
 | `BadCharacter` | `INVALID_ARGUMENT` | A name contains a character that is not allowed. |
 | `BadEndpoint` | `INVALID_ARGUMENT` | An endpoint is not `host:port`. |
@@ -55,6 +57,7 @@ const OTHER_ROWS: &str = "\
 | `UnknownHash` | `INVALID_ARGUMENT` | The request names an unknown hash algorithm. |
 | `UnknownOutcome` | `DEADLINE_EXCEEDED` | The command may or may not have been committed. Retry with the same request ID. |
 | `UnknownServer` | `FAILED_PRECONDITION` | The cluster has no server with this ID. |
+| `UnsupportedRequest` | `UNIMPLEMENTED` | An HTTP request is not a POST of uncompressed JSON to a unary call. |
 ";
 
 const INTRODUCTION: &str = "\
@@ -135,6 +138,8 @@ fn reasons_in_literals() -> BTreeSet<String> {
     reasons.remove("Passed");
     // This literal names a struct in `Debug` output.
     reasons.remove("Caller");
+    // This one is an HTTP method.
+    reasons.remove("POST");
     // The handshake shares this name with the agents.
     reasons.insert(RejectionKind::SecondProcess.name().to_owned());
     reasons

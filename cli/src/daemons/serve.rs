@@ -38,6 +38,9 @@ pub struct ServeArgs {
     /// Initialize a cluster of these servers once all are running and empty; safe to leave set
     #[arg(long, value_name = "ID=HOST:PORT,..")]
     pub initial_cluster: Option<InitialCluster>,
+    /// With --insecure: also accept JSON calls from HTTP clients such as curl
+    #[arg(long)]
+    pub insecure_json: bool,
     #[command(flatten)]
     daemon: DaemonArgs,
 }
@@ -100,6 +103,7 @@ struct File {
     advertise: Option<String>,
     data_dir: Option<PathBuf>,
     initial_cluster: Option<InitialCluster>,
+    insecure_json: bool,
     log: LogConfig,
     raft: RaftConfig,
     watch: WatchConfig,
@@ -118,6 +122,7 @@ fn settings(daemon: &Daemon, args: &ServeArgs) -> Result<Config> {
             .map(|text| super::advertise::parse(&text))
             .transpose()?,
         insecure: daemon.insecure,
+        insecure_json: args.insecure_json || file.insecure_json,
         metrics_listen: daemon.metrics,
         initial_cluster: args.initial_cluster.clone().or(file.initial_cluster),
         log: file.log,

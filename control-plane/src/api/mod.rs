@@ -1,7 +1,7 @@
 //! The gRPC services for operators, movers, watchers and agents.
 //!
 //! Handlers decode and validate a request, pass on domain values, and encode the result. [`status`]
-//! converts their errors to gRPC statuses.
+//! converts their errors to gRPC statuses, and [`json`] offers the unary calls to HTTP clients.
 
 pub(crate) mod admin;
 pub(crate) mod agent;
@@ -11,6 +11,7 @@ mod changes;
 pub(crate) mod cluster_id;
 mod conditions;
 pub(crate) mod forwarding;
+pub(crate) mod json;
 mod layout;
 mod lineage;
 mod list_limits;

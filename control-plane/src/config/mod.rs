@@ -50,6 +50,10 @@ pub struct Config {
     /// change every ring. Default false.
     #[serde(default)]
     pub insecure: bool,
+    /// Serve JSON calls in plaintext on a non-loopback address, where every HTTP client on the network can make
+    /// them. Default false.
+    #[serde(default)]
+    pub insecure_json: bool,
     /// The trusted CA certificates, in PEM. Set all three TLS files or none.
     #[serde(default)]
     pub tls_ca: Option<PathBuf>,
@@ -156,7 +160,7 @@ pub struct LimitConfig {
     /// The shortest time between two epochs that the leader starts by itself on one ring, in ms; default 250.
     /// A lower value finishes changes sooner, but sends every watcher more snapshots.
     pub epoch_interval_ms: NonZeroU32,
-    /// With TLS: time from accepting a connection to its first call, in ms; default 10,000.
+    /// With TLS or JSON: time from accepting a connection to its first call, in ms; default 10,000.
     pub handshake_timeout_ms: NonZeroU32,
     /// With TLS: connections that have not yet made an authenticated call; default 4,096.
     pub pending_connections: NonZeroU32,
@@ -166,7 +170,7 @@ pub struct LimitConfig {
     pub connections_per_identity: NonZeroU32,
     /// With TLS: open calls of one identity; default 50,000.
     pub streams_per_identity: NonZeroU32,
-    /// With TLS: size of an admin or watch request, in bytes; default 8 MiB.
+    /// With TLS or JSON: size of an admin or watch request, in bytes; default 8 MiB.
     pub request_bytes: NonZeroU32,
     /// With TLS: sustained rate of one identity's changes; default 100.
     pub mutations_per_second: NonZeroU32,
@@ -269,6 +273,7 @@ pub const KEYS: &[&str] = &[
     "data_dir",
     "initial_cluster",
     "insecure",
+    "insecure_json",
     "tls_ca",
     "tls_cert",
     "tls_key",
@@ -361,6 +366,7 @@ impl Config {
             data_dir: data_dir.into(),
             initial_cluster: None,
             insecure: false,
+            insecure_json: false,
             tls_ca: None,
             tls_cert: None,
             tls_key: None,

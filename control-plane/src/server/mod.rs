@@ -11,7 +11,7 @@ use annulus_proto::{
     MAX_MESSAGE_BYTES,
     v1::{self, admin_server::AdminServer, link_server::LinkServer, mover_server::MoverServer},
 };
-use annulus_publish::Publisher;
+use annulus_publish::{Publisher, Services};
 use annulus_ring::Endpoint;
 use annulus_security::{Gate, Role, Tls};
 use futures::{FutureExt, Stream, future::BoxFuture};
@@ -33,7 +33,7 @@ use crate::{
     api::{
         admin::{Admin, mover::Mover},
         agent::Link,
-        cluster_id, publish, security,
+        cluster_id, json, publish, security,
     },
     config::{Config, ConfigError},
     context::{
@@ -51,9 +51,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 /// After a task dies, how long to wait for a Raft failure to report as the root cause.
 const ROOT_CAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves routes on some source of connections, with a limit on the calls of each, until the token is cancelled.
-type Transport =
-    Box<dyn FnOnce(Routes, u32, Gate, CancellationToken) -> BoxFuture<'static, ()> + Send>;
+/// Serves the gRPC services on some source of connections, until the server stops.
+type Transport = Box<dyn FnOnce(Services, &Context) -> BoxFuture<'static, ()> + Send>;
 
 /// Announces how the server ended.
 type Ending = watch::Sender<Option<Ended>>;
@@ -151,14 +150,15 @@ impl Server {
             dial: gate.tls().cloned().map_or_else(Dial::tcp, Dial::tls),
             ..Wiring::default()
         };
-        let transport: Transport = Box::new(|routes, max_streams, gate, stop| {
-            annulus_publish::serve_gated(routes, max_streams, incoming, &gate, stop)
+        let transport: Transport = Box::new(|mut services, context| {
+            services.http = Some(json::service(services.grpc.clone(), context));
+            annulus_publish::serve_gated(services, incoming, &context.gate, context.stop.clone())
         });
         Self::start_on(config, wiring, gate, transport, local_addr).await
     }
 
     /// Starts a server on connections that come from elsewhere, such as a simulated network.
-    /// `local_addr` is the address that they were made to. TLS is not supported.
+    /// `local_addr` is the address that they were made to. TLS and JSON are not supported.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -175,8 +175,8 @@ impl Server {
         if config.tls_files()?.is_some() {
             return Err(StartError::TlsNeedsTcp);
         }
-        let transport: Transport = Box::new(|routes, max_streams, _, stop| {
-            annulus_publish::serve(routes, max_streams, incoming, stop).boxed()
+        let transport: Transport = Box::new(|services, context| {
+            annulus_publish::serve(services, incoming, context.stop.clone()).boxed()
         });
         Self::start_on(config, wiring, Gate::default(), transport, local_addr).await
     }
@@ -387,7 +387,7 @@ fn load_gate(config: &Config, advertised: &Endpoint) -> Result<Gate, StartError>
     let tls = Tls::load_with_mode(files, config.tls_mode.unwrap_or_default())?;
     let host = advertised.as_str().rsplit_once(':').map(|(host, _)| host);
     tls.check_listener(&[Role::Server], host)?;
-    Ok(Gate::new(Some(tls), config.limits.gate()))
+    Ok(Gate::with_http1(Some(tls), config.limits.gate()))
 }
 
 /// Serves every gRPC service until the server stops.
@@ -425,9 +425,12 @@ async fn serve(context: Arc<Context>, health: Health, transport: Transport) {
         v1::link_server::SERVICE_NAME,
     ];
     let routes = annulus_proto::grpc::standard(routes, &services, &[]);
-    let (routes, gate) = (context.gate.routes(routes), context.gate.clone());
-    let max_streams = context.config.limits.streams_per_connection.get();
-    transport(routes, max_streams, gate, context.stop.clone()).await;
+    let services = Services {
+        grpc: context.gate.routes(routes),
+        max_streams: context.config.limits.streams_per_connection.get(),
+        http: None,
+    };
+    transport(services, &context).await;
 }
 
 /// Ends the server when Raft or a core task has ended.

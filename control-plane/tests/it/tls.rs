@@ -47,13 +47,17 @@ impl Pki {
 
     /// A cluster with the rings `r` and `other`.
     pub async fn cluster(&self, size: u64) -> Vec<Server> {
+        self.cluster_with(size, |_| {}).await
+    }
+
+    pub async fn cluster_with(&self, size: u64, configure: impl Fn(&mut Config)) -> Vec<Server> {
         annulus_test_support::cluster_limit::wait_for_turn();
         let mut servers = Vec::new();
         let mut init = v1::InitClusterRequest::default();
         for id in 1..=size {
-            let server = Server::start(self.config(id, &format!("server/s{id}")))
-                .await
-                .unwrap();
+            let mut config = self.config(id, &format!("server/s{id}"));
+            configure(&mut config);
+            let server = Server::start(config).await.unwrap();
             let endpoint = server.local_addr().to_string();
             init.servers
                 .push(v1::init_cluster_request::Server { id, endpoint });

@@ -1,13 +1,15 @@
-//! Serves gRPC on one HTTP/2 connection. Unlike with tonic's server, a handler can move the connection to
-//! another runtime.
+//! Serves one connection. Unlike with tonic's server, a handler can move the connection to another runtime.
 
-use std::{convert::Infallible, future::Future, time::Duration};
+use std::{convert::Infallible, future::pending, pin::pin, time::Duration};
 
 use annulus_proto::convert::grpc_timeout;
 use futures::future::BoxFuture;
-use http::{Request, Response};
-use hyper::{body::Incoming, server::conn::http2, service::service_fn};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use http::{Request, Response, Version, header::CONTENT_TYPE};
+use hyper::{body::Incoming, service::service_fn};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    server::conn::auto,
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     runtime::Handle,
@@ -24,6 +26,10 @@ use crate::silence::{Measured, Silence};
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// How long to wait for the response to a ping.
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same limit as hyper's default for HTTP/2.
+const MAX_HTTP1_HEADER_BYTES: usize = 16 << 10;
+/// The length of the text with which an HTTP/2 client opens a connection.
+const HTTP2_PREFACE_BYTES: usize = 24;
 
 /// An extension of every request, with which its handler can choose the connection's runtime.
 #[derive(Clone, Debug)]
@@ -40,12 +46,73 @@ impl ConnectionRuntime {
     }
 }
 
-/// Serves `routes` on `io` in a new task, which holds `open` until the connection has closed. After `stop`, open
+/// What a listener serves.
+#[derive(Clone, Debug)]
+pub struct Services {
+    /// The gRPC services.
+    pub grpc: Routes,
+    /// The limit on concurrent calls of one connection.
+    pub max_streams: u32,
+    /// Without this, the listener speaks only HTTP/2 and treats every request as gRPC.
+    pub http: Option<Http>,
+}
+
+/// Serves every request that is not gRPC, which includes all of HTTP/1.1.
+#[derive(Clone, Debug)]
+pub struct Http {
+    /// Answers those requests.
+    pub routes: Routes,
+    /// How long a new connection may take to show its protocol, and an HTTP/1.1 one to send its next headers.
+    pub header_timeout: Duration,
+}
+
+impl Services {
+    /// Without a `header_timeout`, it speaks only HTTP/2, and begins without waiting for the peer.
+    fn builder(&self, header_timeout: Option<Duration>) -> auto::Builder<TokioExecutor> {
+        let mut builder = auto::Builder::new(TokioExecutor::new());
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .max_concurrent_streams(self.max_streams)
+            .max_local_error_reset_streams(None)
+            .keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT);
+        let Some(header_timeout) = header_timeout else {
+            return builder.http2_only();
+        };
+        builder
+            .http1()
+            .timer(TokioTimer::new())
+            .header_read_timeout(header_timeout)
+            .max_buf_size(MAX_HTTP1_HEADER_BYTES);
+        builder
+    }
+
+    /// Runs one call until its response begins.
+    fn call(
+        &self,
+        request: Request<Incoming>,
+    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+        match &self.http {
+            Some(http) if !is_grpc(&request) => Box::pin(http.routes.clone().call(request)),
+            _ => call_grpc(self.grpc.clone(), request),
+        }
+    }
+}
+
+/// A web page can send any content type over HTTP/1.1, so the version matters too.
+fn is_grpc(request: &Request<Incoming>) -> bool {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    request.version() == Version::HTTP_2
+        && content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Serves `services` on `io` in a new task, which holds `open` until the connection has closed. After `stop`, open
 /// calls may finish.
 pub(crate) fn spawn<IO>(
     io: IO,
-    routes: Routes,
-    max_streams: u32,
+    is_http2: bool,
+    services: Services,
     stop: CancellationToken,
     open: TaskTrackerToken,
 ) where
@@ -58,27 +125,26 @@ pub(crate) fn spawn<IO>(
         io,
         silence: silence.clone(),
     };
+    let http1 = services.http.as_ref().filter(|_| !is_http2);
+    let header_timeout = http1.map(|http| http.header_timeout);
+    let builder = services.builder(header_timeout);
+    let mute = stays_mute(silence.clone(), header_timeout);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(info.clone());
         request.extensions_mut().insert(runtime.clone());
         request.extensions_mut().insert(silence.clone());
-        call(routes.clone(), request)
+        services.call(request)
     });
-    let connection = http2::Builder::new(TokioExecutor::new())
-        .timer(TokioTimer::new())
-        .max_concurrent_streams(max_streams)
-        .max_local_error_reset_streams(None)
-        .keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .serve_connection(TokioIo::new(io), service);
-    let mut connection = Box::pin(connection);
     let mut served: BoxFuture<'static, ()> = Box::pin(async move {
-        let result = match stop.run_until_cancelled(&mut connection).await {
-            Some(result) => result,
-            None => {
+        let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
+        let result = tokio::select! {
+            biased;
+            result = &mut connection => result,
+            () = stop.cancelled() => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
+            () = mute => Err("the peer sent no request in time".into()),
         };
         if let Err(error) = result {
             tracing::debug!(%error, "connection failed");
@@ -98,11 +164,23 @@ pub(crate) fn spawn<IO>(
     });
 }
 
-/// Runs one call until its response begins or its deadline passes.
-fn call(
+/// Completes if the peer has sent too little to show its protocol within `timeout`. hyper's own timers start only
+/// once it knows the protocol.
+async fn stays_mute(silence: Silence, timeout: Option<Duration>) {
+    if let Some(timeout) = timeout {
+        tokio::time::sleep(timeout).await;
+        if silence.received() < HTTP2_PREFACE_BYTES {
+            return;
+        }
+    }
+    pending().await
+}
+
+/// Runs one gRPC call until its response begins or its deadline passes.
+fn call_grpc(
     mut routes: Routes,
     request: Request<Incoming>,
-) -> impl Future<Output = Result<Response<Body>, Infallible>> + Send + use<> {
+) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
     let timeout = request.headers().get("grpc-timeout");
     let timeout = timeout.and_then(|text| grpc_timeout(text.to_str().ok()?));
     let response = routes.call(request);

@@ -34,7 +34,7 @@ mod silence;
 mod stream;
 mod watchers;
 
-pub use connection::ConnectionRuntime;
+pub use connection::{ConnectionRuntime, Http, Services};
 pub use hub::{Hub, Published};
 pub use listener::{incoming, serve, serve_gated};
 pub use lookup::Lookup;

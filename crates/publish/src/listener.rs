@@ -2,7 +2,7 @@
 
 use std::{io, pin::pin, time::Duration};
 
-use annulus_security::Gate;
+use annulus_security::{Connection, Gate};
 use futures::{Stream, StreamExt as _, future::BoxFuture};
 use socket2::SockRef;
 use tokio::{
@@ -10,12 +10,9 @@ use tokio::{
     net::TcpListener,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tonic::{
-    service::Routes,
-    transport::server::{Connected, TcpIncoming},
-};
+use tonic::transport::server::{Connected, TcpIncoming};
 
-use crate::connection;
+use crate::connection::{self, Services};
 
 /// The kernel closes a connection when sent data stays unacknowledged for this long.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,31 +28,45 @@ pub fn incoming(listener: TcpListener) -> io::Result<TcpIncoming> {
     Ok(TcpIncoming::from(listener).with_nodelay(Some(true)))
 }
 
-/// Runs [`serve`] behind `gate`. `routes` must come from [`Gate::routes`]. Not generic, so that
+/// Runs [`serve`] behind `gate`. The gRPC routes must come from [`Gate::routes`]. Not generic, so that
 /// servers and relays share one fully optimized copy of the HTTP/2 stack.
 #[inline(never)]
 pub fn serve_gated(
-    routes: Routes,
-    max_streams: u32,
+    services: Services,
     incoming: TcpIncoming,
     gate: &Gate,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     let incoming = gate.incoming(annulus_daemon::limited(incoming));
-    Box::pin(serve(routes, max_streams, incoming, stop))
+    Box::pin(accept(
+        services,
+        incoming,
+        Connection::negotiated_http2,
+        stop,
+    ))
 }
 
-/// Serves `routes` with up to `max_streams` calls per connection. After `stop`, closes the listener and waits for
-/// the open calls.
+/// Serves `services`. After `stop`, closes the listener and waits for the open calls.
 pub async fn serve<IO>(
-    routes: Routes,
-    max_streams: u32,
+    services: Services,
     incoming: impl Stream<Item = io::Result<IO>>,
     stop: CancellationToken,
 ) where
     IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
-    let (routes, open) = (routes.prepare(), TaskTracker::new());
+    accept(services, incoming, |_| false, stop).await;
+}
+
+async fn accept<IO>(
+    services: Services,
+    incoming: impl Stream<Item = io::Result<IO>>,
+    is_http2: fn(&IO) -> bool,
+    stop: CancellationToken,
+) where
+    IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+{
+    let grpc = services.grpc.prepare();
+    let (services, open) = (Services { grpc, ..services }, TaskTracker::new());
     // A token of its own for each connection, because every poll locks it.
     let closing = CancellationToken::new();
     let accept = async {
@@ -64,7 +75,8 @@ pub async fn serve<IO>(
             match accepted {
                 Ok(io) => {
                     let closing = closing.child_token();
-                    connection::spawn(io, routes.clone(), max_streams, closing, open.token());
+                    let is_http2 = is_http2(&io);
+                    connection::spawn(io, is_http2, services.clone(), closing, open.token());
                 }
                 Err(error) => tracing::debug!(%error, "cannot accept a connection"),
             }

@@ -16,25 +16,45 @@ use tokio::{
 
 /// An extension of every request: when its connection last showed that the peer runs, or has closed it.
 #[derive(Clone, Debug)]
-pub(crate) struct Silence(Arc<Mutex<Instant>>);
+pub(crate) struct Silence(Arc<Mutex<Activity>>);
+
+#[derive(Debug)]
+struct Activity {
+    last: Instant,
+    bytes: usize,
+}
 
 impl Default for Silence {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(Instant::now())))
+        Self(Arc::new(Mutex::new(Activity {
+            last: Instant::now(),
+            bytes: 0,
+        })))
     }
 }
 
 impl Silence {
-    fn since(&self) -> MutexGuard<'_, Instant> {
+    fn activity(&self) -> MutexGuard<'_, Activity> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn reset(&self) {
-        *self.since() = Instant::now();
+        self.record(0);
+    }
+
+    fn record(&self, bytes: usize) {
+        let mut activity = self.activity();
+        activity.last = Instant::now();
+        activity.bytes = activity.bytes.saturating_add(bytes);
+    }
+
+    /// How many bytes the peer has sent.
+    pub(crate) fn received(&self) -> usize {
+        self.activity().bytes
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
-        self.since().elapsed()
+        self.activity().last.elapsed()
     }
 }
 
@@ -50,9 +70,10 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Measured<IO> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
         let result = ready!(Pin::new(&mut self.io).poll_read(context, buffer));
         if !matches!(&result, Err(error) if error.kind() == io::ErrorKind::TimedOut) {
-            self.silence.reset();
+            self.silence.record(buffer.filled().len() - before);
         }
         Poll::Ready(result)
     }

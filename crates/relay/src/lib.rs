@@ -220,14 +220,13 @@ impl Relay {
             v1::lookup_server::SERVICE_NAME,
         ];
         let routes = annulus_proto::grpc::standard(routes, &services, &[]);
-        let (routes, stop) = (inner.gate.routes(routes), inner.publisher.stop.clone());
-        let served = annulus_publish::serve_gated(
-            routes,
-            STREAMS_PER_CONNECTION,
-            incoming,
-            &inner.gate,
-            stop,
-        );
+        let services = annulus_publish::Services {
+            grpc: inner.gate.routes(routes),
+            max_streams: STREAMS_PER_CONNECTION,
+            http: None,
+        };
+        let stop = inner.publisher.stop.clone();
+        let served = annulus_publish::serve_gated(services, incoming, &inner.gate, stop);
         let serving = inner.health.spawn("gRPC listener", served);
         tracing::info!(listen = %local_addr, "relay started");
         Ok(Self {

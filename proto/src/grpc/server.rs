@@ -20,7 +20,9 @@ use tonic_reflection::{pb, server::Builder};
 use super::{ERROR_METADATA, STANDARD_ERRORS, error, legacy_cause, shorten};
 use crate::v1;
 
-const DESCRIPTORS: &[u8] = include_bytes!("../generated/descriptors.bin");
+/// The encoded `FileDescriptorSet` of `annulus.v1`.
+#[doc(hidden)]
+pub const DESCRIPTORS: &[u8] = include_bytes!("../generated/descriptors.bin");
 /// The header size limit for errors to 0.1.0 clients, just under tonic's 16 KiB. Those clients cannot use a
 /// slot list's hash in its place, so they get every list that fits.
 const MAX_LEGACY_HEADERS: usize = 16_000;

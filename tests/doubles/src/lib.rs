@@ -1,4 +1,4 @@
-//! Servers in one process, stub agents and an in-memory store. They are apart from `annulus-test-support`, so
+//! Servers in one process, stub agents, an in-memory store and an HTTP client. They are apart from `annulus-test-support`, so
 //! that the tests of lower crates do not depend on the agent and the control plane.
 
 #![allow(
@@ -9,6 +9,7 @@
 )]
 
 pub mod agent;
+pub mod http1;
 pub mod memory;
 pub mod raft_nodes;
 pub mod servers;

@@ -1,0 +1,130 @@
+//! The methods that take JSON, and the translation of their messages, both from the protobuf descriptors.
+
+use std::{collections::HashMap, fmt::Display, sync::LazyLock};
+
+use annulus_proto::{grpc, v1};
+use bytes::Bytes;
+use prost::Message as _;
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
+};
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+use super::error::bad_field;
+use crate::{api::status::ApiError, raft};
+
+const SERVICES: [&str; 3] = [
+    v1::admin_server::SERVICE_NAME,
+    v1::lookup_server::SERVICE_NAME,
+    v1::mover_server::SERVICE_NAME,
+];
+/// A gRPC message starts with a compression flag and a 32-bit length.
+const PREFIX_BYTES: usize = 5;
+/// Smaller messages are translated in place, so that a mover's calls never wait behind a large status.
+const LARGE_MESSAGE_BYTES: usize = 16 << 10;
+/// Some Windows editors start a UTF-8 file with this.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
+static BY_PATH: LazyLock<HashMap<String, MethodDescriptor>> = LazyLock::new(|| {
+    let pool = DescriptorPool::decode(grpc::DESCRIPTORS).expect("valid descriptors");
+    let mut by_path = HashMap::new();
+    for service in pool
+        .services()
+        .filter(|service| SERVICES.contains(&service.full_name()))
+    {
+        let unary = service
+            .methods()
+            .filter(|method| !method.is_client_streaming() && !method.is_server_streaming());
+        by_path.extend(unary.map(|method| {
+            (
+                format!("/{}/{}", service.full_name(), method.name()),
+                method,
+            )
+        }));
+    }
+    by_path
+});
+
+/// The method at a path such as `/annulus.v1.Admin/JoinNode`.
+pub(super) fn find(path: &str) -> Option<MethodDescriptor> {
+    BY_PATH.get(path).cloned()
+}
+
+/// Translates a request to a gRPC message with its prefix.
+pub(super) async fn from_json(
+    descriptor: MessageDescriptor,
+    json: Vec<u8>,
+) -> Result<Bytes, Status> {
+    translate(json.len(), move || {
+        let json = json.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&json);
+        let message = parse(&descriptor, json)?.encode_to_vec();
+        let length = u32::try_from(message.len()).map_err(|error| bad_field(&error.to_string()))?;
+        Ok([&[0][..], &length.to_be_bytes(), &message].concat().into())
+    })
+    .await
+}
+
+fn parse(descriptor: &MessageDescriptor, json: &[u8]) -> Result<DynamicMessage, Status> {
+    let malformed = |error| bad_field(&format!("the request is not one JSON object: {error}"));
+    let mut text = serde_json::Deserializer::from_slice(json);
+    let mut track = serde_path_to_error::Track::new();
+    let tracked = serde_path_to_error::Deserializer::new(&mut text, &mut track);
+    match DynamicMessage::deserialize(descriptor.clone(), tracked) {
+        Ok(message) => text.end().map(|()| message).map_err(malformed),
+        Err(error) if error.is_data() => {
+            let path = track.path();
+            let location = match path.iter().next() {
+                Some(_) => format!("{path}: "),
+                None => String::new(),
+            };
+            let fields: Vec<_> = descriptor
+                .fields()
+                .map(|field| field.name().to_owned())
+                .collect();
+            let (name, fields) = (descriptor.name(), fields.join(", "));
+            Err(bad_field(&format!(
+                "{location}{error}; {name} has the fields [{fields}]"
+            )))
+        }
+        Err(error) => Err(malformed(error)),
+    }
+}
+
+/// Translates a gRPC response with its prefix. Fields with default values are written too, so that a script need not
+/// treat `0`, `false` and `[]` as special cases.
+pub(super) async fn to_json(
+    descriptor: MessageDescriptor,
+    framed: Bytes,
+) -> Result<Vec<u8>, Status> {
+    translate(framed.len(), move || {
+        let message = framed.get(PREFIX_BYTES..).unwrap_or_default();
+        let message = DynamicMessage::decode(descriptor, message).map_err(untranslatable)?;
+        let mut json = serde_json::Serializer::new(Vec::new());
+        let options = SerializeOptions::new().skip_default_fields(false);
+        message
+            .serialize_with_options(&mut json, &options)
+            .map_err(untranslatable)?;
+        Ok(json.into_inner())
+    })
+    .await
+}
+
+fn untranslatable(error: impl Display) -> Status {
+    Status::internal(format!(
+        "cannot write the response as JSON: {error}; report this as a bug"
+    ))
+}
+
+/// Runs large translations one at a time, because a dynamic message takes many times the memory of its encoding.
+async fn translate<T: Send + 'static>(
+    bytes: usize,
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    static LIMIT: Semaphore = Semaphore::const_new(1);
+    if bytes < LARGE_MESSAGE_BYTES {
+        return work();
+    }
+    let done = raft::run_limited(&LIMIT, work).await;
+    done.map_err(|error| ApiError::Stopping(error.to_string()))?
+}
