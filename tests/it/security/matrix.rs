@@ -4,14 +4,16 @@ use annulus_security::{
     Role::{self, Admin, Client, Node, Operator, Server, Viewer},
     policy::{self, Scope},
 };
-use annulus_tests::{dial, pki};
+use annulus_test_doubles::http1::{exchange, post};
+use annulus_tests::{cluster::STARTUP_TIMEOUT, dial, pki, wait::until};
+use tokio::net::TcpStream;
 use tonic::Code;
 
 use super::{
     RING,
     deployment::{Daemon, Deployment, logs},
     rpcs::{self, Rpc},
-    wire::{call, reason, without_certificate},
+    wire::{call, connect_http1, reason, without_certificate},
 };
 
 /// The identity name in the certificate of every role that these tests call as.
@@ -23,9 +25,8 @@ const ABSENT: &str = "absent";
 /// schema, independently of the access policy under test.
 fn roles(rpc: &Rpc) -> &'static [Role] {
     match (rpc.service, rpc.method, rpc.ring_field()) {
-        ("Watch" | "Lookup" | "Health" | "ServerReflection", ..) | ("Admin", "GetSnapshot", _) => {
-            &Role::ALL
-        }
+        ("Watch" | "Lookup" | "Health" | "ServerReflection", ..)
+        | ("Admin", "GetSnapshot" | "GetDecodedSnapshot", _) => &Role::ALL,
         ("Raft", ..) => &[Server],
         ("Link" | "Peer" | "Replica", ..) => &[Node],
         ("Kv" | "Export", ..) => &[Client, Node],
@@ -81,48 +82,57 @@ fn served_by(daemon: &Daemon) -> Vec<Rpc> {
     rpcs
 }
 
-fn request(rpc: &Rpc) -> Vec<u8> {
-    rpc.request(if rpc.service == "Admin" { ABSENT } else { RING }, NAME)
+fn ring_of(rpc: &Rpc) -> &'static str {
+    if rpc.service == "Admin" { ABSENT } else { RING }
 }
 
-/// Makes either the permitted or the forbidden calls, and returns their number.
-async fn call_as_every_role(deployment: &Deployment, daemon: &Daemon, permit: bool) -> u64 {
+fn request(rpc: &Rpc) -> Vec<u8> {
+    rpc.request(ring_of(rpc), NAME)
+}
+
+/// An identity for each role and kind of ring limit.
+fn callers() -> Vec<(Role, Rings, String)> {
     let limits = [
         (Rings::All, String::new()),
         (Rings::Requested, format!("?ring={RING}&ring={ABSENT}")),
         (Rings::Other, "?ring=other".to_owned()),
     ];
-    let (rpcs, mut calls, mut wrong) = (served_by(daemon), 0, Vec::new());
+    let mut callers = Vec::new();
     for role in Role::ALL {
-        for (rings, limit) in limits
-            .iter()
-            .filter(|(rings, _)| role != Server || *rings == Rings::All)
-        {
-            let identity = format!("{role}/{NAME}{limit}");
-            let channel = deployment.channel(&identity, daemon);
-            for rpc in rpcs
-                .iter()
-                .filter(|rpc| !is_self_service(rpc, role) && permitted(rpc, role, *rings) == permit)
-            {
-                let outcome = call(&channel, &rpc.path, &request(rpc)).await.map(drop);
-                let outcome = outcome.map_err(|status| {
-                    (status.code(), reason(&status), status.message().to_owned())
-                });
-                let correct = match &outcome {
-                    Err((Code::PermissionDenied, reason, _)) if reason == "AccessDenied" => !permit,
-                    // These results come from the RPC's handler, so the call passed authorization.
-                    Ok(())
-                    | Err((
-                        Code::InvalidArgument | Code::NotFound | Code::FailedPrecondition,
-                        ..,
-                    )) => permit,
-                    Err(_) => false,
-                };
-                if !correct {
-                    wrong.push(format!("{identity} {}: {outcome:?}", rpc.path));
-                }
-                calls += 1;
+        for (rings, limit) in &limits {
+            if role != Server || *rings == Rings::All {
+                callers.push((role, *rings, format!("{role}/{NAME}{limit}")));
             }
+        }
+    }
+    callers
+}
+
+/// Makes either the permitted or the forbidden calls, and returns their number.
+async fn call_as_every_role(deployment: &Deployment, daemon: &Daemon, permit: bool) -> u64 {
+    let (rpcs, mut calls, mut wrong) = (served_by(daemon), 0, Vec::new());
+    for (role, rings, identity) in callers() {
+        let channel = deployment.channel(&identity, daemon);
+        for rpc in rpcs
+            .iter()
+            .filter(|rpc| !is_self_service(rpc, role) && permitted(rpc, role, rings) == permit)
+        {
+            let outcome = call(&channel, &rpc.path, &request(rpc)).await.map(drop);
+            let outcome = outcome
+                .map_err(|status| (status.code(), reason(&status), status.message().to_owned()));
+            let correct = match &outcome {
+                Err((Code::PermissionDenied, reason, _)) if reason == "AccessDenied" => !permit,
+                // These results come from the RPC's handler, so the call passed authorization.
+                Ok(())
+                | Err((Code::InvalidArgument | Code::NotFound | Code::FailedPrecondition, ..)) => {
+                    permit
+                }
+                Err(_) => false,
+            };
+            if !correct {
+                wrong.push(format!("{identity} {}: {outcome:?}", rpc.path));
+            }
+            calls += 1;
         }
     }
     assert!(
@@ -227,4 +237,87 @@ async fn every_rpc_accepts_its_documented_roles_and_denies_all_others() {
         &["denied", "viewer/matrix", "DrainNode"],
     )
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "thousands of calls to real processes"]
+async fn every_unary_call_has_the_same_access_rules_in_json_as_in_grpc() {
+    let deployment = Deployment::secure().await;
+    let cluster = &deployment.cluster;
+    let follower = &deployment.servers()[(cluster.leader().await + 1) % 3];
+    let mut rpcs = rpcs::all();
+    rpcs.retain(|rpc| rpc.is_unary && ["Admin", "Lookup", "Mover"].contains(&rpc.service));
+    let json = |rpc: &Rpc| post(&rpc.path, &[], rpc.json(ring_of(rpc), NAME).as_bytes());
+    let over_tls = async |identity: &str, rpc: &Rpc| {
+        let socket = connect_http1(cluster.pki().tls(identity).files(), &follower.endpoint).await;
+        exchange(socket.expect("a handshake"), &json(rpc)).await
+    };
+
+    for (role, rings, identity) in callers() {
+        let channel = deployment.channel(&identity, follower);
+        for rpc in &rpcs {
+            let by_grpc = call(&channel, &rpc.path, &request(rpc)).await.err();
+            let by_json = over_tls(&identity, rpc).await;
+            let about = format!("{identity} {}: {by_grpc:?} {by_json:?}", rpc.path);
+            assert_eq!(by_json.status == 200, by_grpc.is_none(), "{about}");
+            assert_eq!(
+                by_json.reason(),
+                by_grpc.as_ref().map(reason).unwrap_or_default(),
+                "{about}"
+            );
+            if !is_self_service(rpc, role) {
+                assert_eq!(
+                    by_json.status != 403,
+                    permitted(rpc, role, rings),
+                    "{about}"
+                );
+            }
+        }
+    }
+
+    let revoked = format!("{Admin}/{NAME}");
+    let _ = cluster
+        .annulus(&["access", "revoke", &revoked])
+        .await
+        .done();
+    let list_rings = rpcs
+        .iter()
+        .find(|rpc| rpc.method == "ListRings")
+        .expect("ListRings");
+    until(STARTUP_TIMEOUT, "the revocation", || async {
+        let reply = over_tls(&revoked, list_rings).await;
+        (reply.status == 403)
+            .then_some(())
+            .ok_or(format!("{reply:?}"))
+    })
+    .await;
+    for rpc in &rpcs {
+        assert_eq!(
+            over_tls(&revoked, rpc).await.reason(),
+            "IdentityRevoked",
+            "{}",
+            rpc.path
+        );
+        let plaintext = TcpStream::connect(&follower.endpoint)
+            .await
+            .expect("a connection");
+        assert_eq!(
+            exchange(plaintext, &json(rpc)).await.reason(),
+            "TlsRequired",
+            "{}",
+            rpc.path
+        );
+    }
+
+    let client = cluster.pki().tls(pki::CLIENT);
+    for daemon in [deployment.node(), deployment.relay()] {
+        let error = connect_http1(client.files(), &daemon.endpoint)
+            .await
+            .expect_err("only HTTP/2");
+        assert!(
+            error.to_string().contains("NoApplicationProtocol"),
+            "{error}"
+        );
+    }
+    deployment.check_logs();
 }

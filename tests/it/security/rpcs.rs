@@ -2,14 +2,16 @@
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
+use annulus_proto::grpc::DESCRIPTORS;
 use prost::{Message as _, encoding};
+use prost_reflect::{DescriptorPool, DynamicMessage};
 use prost_types::{
     DescriptorProto, FileDescriptorProto, FileDescriptorSet, field_descriptor_proto::Type,
 };
 
 static FILES: LazyLock<Vec<FileDescriptorProto>> = LazyLock::new(|| {
     [
-        include_bytes!("../../../proto/src/generated/descriptors.bin").as_slice(),
+        DESCRIPTORS,
         include_bytes!("../../../stores/kv/src/generated/descriptors.bin"),
         tonic_health::pb::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
@@ -30,11 +32,15 @@ static MESSAGES: LazyLock<BTreeMap<String, &DescriptorProto>> = LazyLock::new(||
     messages
 });
 
+static POOL: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("descriptors"));
+
 pub struct Rpc {
     pub path: String,
     pub service: &'static str,
     pub method: &'static str,
     pub returns_mutation: bool,
+    pub is_unary: bool,
     input: &'static DescriptorProto,
 }
 
@@ -47,6 +53,7 @@ pub fn all() -> Vec<Rpc> {
                 service: service.name(),
                 method: method.name(),
                 returns_mutation: method.output_type() == ".annulus.v1.MutationResponse",
+                is_unary: !method.client_streaming() && !method.server_streaming(),
                 input: MESSAGES[method.input_type()],
             }));
         }
@@ -67,6 +74,14 @@ impl Rpc {
     /// Encodes a request about `ring`. If the request has a field for its sender, that is set to `node`.
     pub fn request(&self, ring: &str, node: &str) -> Vec<u8> {
         encode(self.input, ring, node)
+    }
+
+    /// The same request as JSON.
+    pub fn json(&self, ring: &str, node: &str) -> String {
+        let input = POOL.get_message_by_name(&format!("annulus.v1.{}", self.input.name()));
+        let message =
+            DynamicMessage::decode(input.expect(&self.path), &self.request(ring, node)[..]);
+        serde_json::to_string(&message.expect(&self.path)).expect(&self.path)
     }
 }
 

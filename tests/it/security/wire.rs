@@ -29,6 +29,7 @@ async fn handshake(
     files: &TlsFiles,
     endpoint: &str,
     anonymous: bool,
+    protocol: &str,
 ) -> io::Result<TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(
@@ -49,7 +50,7 @@ async fn handshake(
             .with_client_auth_cert(vec![certificate(files)], key)
             .expect("a matching key")
     };
-    config.alpn_protocols = vec![b"h2".to_vec()];
+    config.alpn_protocols = vec![protocol.into()];
     let socket = TcpStream::connect(endpoint).await?;
     socket.set_nodelay(true)?;
     let host = socket.peer_addr()?.ip().into();
@@ -59,7 +60,11 @@ async fn handshake(
 }
 
 pub async fn connect(files: &TlsFiles, endpoint: &str) -> io::Result<TlsStream<TcpStream>> {
-    handshake(files, endpoint, false).await
+    handshake(files, endpoint, false, "h2").await
+}
+
+pub async fn connect_http1(files: &TlsFiles, endpoint: &str) -> io::Result<TlsStream<TcpStream>> {
+    handshake(files, endpoint, false, "http/1.1").await
 }
 
 /// A channel that trusts the CA in `files` and presents no certificate.
@@ -68,7 +73,11 @@ pub fn without_certificate(files: &TlsFiles, endpoint: &str) -> Channel {
     let (files, endpoint) = (files.clone(), endpoint.to_owned());
     address.connect_with_connector_lazy(tower::service_fn(move |_| {
         let (files, endpoint) = (files.clone(), endpoint.clone());
-        async move { handshake(&files, &endpoint, true).await.map(TokioIo::new) }
+        async move {
+            handshake(&files, &endpoint, true, "h2")
+                .await
+                .map(TokioIo::new)
+        }
     }))
 }
 
