@@ -5,5 +5,6 @@ mod examples;
 mod grpcurl;
 pub mod redis;
 mod relay;
+mod scripting;
 pub mod sidecar;
 mod store;
