@@ -16,6 +16,7 @@ from urllib.parse import unquote, urlsplit
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 NAVIGATION = ROOT / "docs/SUMMARY.md"
+INDEX = ROOT / "docs/README.md"
 IMAGES = {".png", ".svg", ".jpg"}
 # Code is matched first, so that `handlers[0](request)` is not taken for a link.
 CODE_OR_LINK = re.compile(r"(?s:(`+).*?\1)|\]\((?P<url>[^)\s]+)\)")
@@ -105,6 +106,18 @@ class Stage:
         (self.directory / NAVIGATION.name).write_text(navigation, "utf-8")
 
 
+def missing_from_index() -> list[str]:
+    """Returns an error for each page that the index omits. A folder lists its pages."""
+    index = Stage(ROOT)
+    index.markdown(INDEX)
+    listed = index.linked | {INDEX, NAVIGATION}
+    return [
+        f"{page.relative_to(ROOT)}: add this page to docs/README.md"
+        for page in files_under(INDEX.parent)
+        if page.suffix == ".md" and not listed & {page, page.parent}
+    ]
+
+
 def install_mermaid(book: Path) -> None:
     quiet = {**os.environ, "RUST_LOG": "warn"}
     subprocess.run(["mdbook-mermaid", "install", book], check=True, env=quiet)
@@ -123,8 +136,8 @@ def main() -> None:
         parser.error(f"{book} already exists")
     stage = Stage(book / "src")
     stage.write()
-    if stage.errors:
-        sys.exit("\n".join(stage.errors))
+    if errors := stage.errors + missing_from_index():
+        sys.exit("\n".join(errors))
     for name in ("book.toml", "site.css"):
         shutil.copy(HERE / name, book)
     install_mermaid(book)
