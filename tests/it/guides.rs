@@ -2,6 +2,7 @@
 
 pub mod documentation;
 mod examples;
+mod findings;
 mod grpcurl;
 pub mod redis;
 mod relay;

@@ -41,7 +41,7 @@ fn files(suffix: &str) -> Vec<(PathBuf, String)> {
     found
 }
 
-fn regex(pattern: &str) -> Regex {
+pub fn regex(pattern: &str) -> Regex {
     Regex::new(pattern).expect("a valid pattern")
 }
 
@@ -66,7 +66,7 @@ fn lenient(command: Command) -> Command {
         .mut_subcommands(lenient)
 }
 
-fn assert_all_parse(lines: &[(PathBuf, String)]) {
+pub fn assert_all_parse(lines: &[(PathBuf, String)]) {
     assert!(lines.len() > 30, "only {} commands were found", lines.len());
     let placeholder = regex(r#"\{[^}]*\}|\b[A-Z][A-Z_]*\b|\$\w+|"[^"]*"|'[^']*'"#);
     let mut errors = Vec::new();

@@ -281,9 +281,10 @@ fn golden() -> Result<()> {
             .env("UPDATE_GOLDEN", "1")
             .run()
     })?;
-    step("CLI and metrics references", || {
+    step("CLI, metrics and findings references", || {
         Cargo::new(["test", "--workspace", "--test", "it", "the_cli_reference"])
             .args(["--", "--include-ignored", "monitoring::reference"])
+            .args(["the_table_of_codes"])
             .env("UPDATE_GOLDEN", "1")
             .run()
     })?;
