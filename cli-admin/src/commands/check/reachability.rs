@@ -157,7 +157,7 @@ fn advice(ring: &RingView, code: Code, one: &ConditionView) -> Advice {
             }
         }
         (Code::DataLoss, _) => Advice::new(format!(
-            "write the data of those slots again, for example with `annulus kv import RING FILE`, then run \
+            "write the data of those slots again, or see docs/kv/operate.md#restore-only-the-lost-keys; then run \
              `annulus node clear-damage RING {name}`"
         )),
         (Code::NodeNoHeartbeat, _) => {
