@@ -68,7 +68,7 @@ pub fn follow_up_hint(global: &Global, name: &RingName, changes: &[u64]) -> Stri
     };
     format!(
         "follow it with `annulus change wait {name} {last}{with}`, or abort it with \
-         `annulus node abort {name} {}{with}`",
+         `annulus change abort {name} {}{with}`",
         all.join(" ")
     )
 }

@@ -109,7 +109,7 @@ async fn the_join_of_a_dead_node_is_aborted(kind: Kind) {
             "{text}"
         );
     }
-    ring.follow(&advice, "node abort").await;
+    ring.follow(&advice, "change abort").await;
     ring.becomes_healthy().await;
 }
 
@@ -129,7 +129,7 @@ async fn the_last_possible_replica_is_replaced(kind: Kind) {
 async fn a_stuck_change_is_aborted() {
     let ring = join_a_dead_node(Kind::Durable).await;
     let advice = ring.finding("change_stuck", &["n5"]).await;
-    ring.follow(&advice, "node abort").await;
+    ring.follow(&advice, "change abort").await;
     ring.becomes_healthy().await;
 }
 
@@ -184,7 +184,7 @@ async fn a_dead_joiner_with_the_only_replica_is_rolled_back_before_it_is_removed
     ring.kill("n3").await;
     let advice = ring.finding("node_down", &["n3"]).await;
     assert!(advice.contains("first roll back"), "{advice}");
-    ring.follow(&advice, "node abort").await;
+    ring.follow(&advice, "change abort").await;
     let confirmed = ring.follow(&advice, "node remove").await;
     assert!(!confirmed.contains("--begin-empty"), "{confirmed}");
     ring.becomes_healthy().await;
@@ -274,7 +274,7 @@ async fn a_join_that_awaits_space_is_aborted() {
     let filler = ring.fill_disk().await;
     ring.must("ring resume r").await;
     let advice = ring.finding("awaiting_space", &["n4"]).await;
-    ring.follow(&advice, "node abort").await;
+    ring.follow(&advice, "change abort").await;
     std::fs::remove_file(filler).expect("the filler");
     ring.becomes_healthy().await;
 }

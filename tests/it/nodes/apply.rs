@@ -177,7 +177,7 @@ async fn the_printed_abort_undoes_a_join_of_several_nodes_during_the_soak() {
     let _ = run(&cluster, "ring bootstrap r n1 n2 n3").await.done();
     cluster.adopted("r").await;
     let joined = run(&cluster, "node join r n4 n5 --detach").await.done();
-    assert!(joined.stderr.contains("node abort r 2 1 "), "{joined:?}");
+    assert!(joined.stderr.contains("change abort r 2 1 "), "{joined:?}");
     until(CHANGE_TIMEOUT, "the soak", || async {
         let show = cluster.show("r").await;
         let soaks = show["transition"]["step"] == SWITCHED;
@@ -240,7 +240,7 @@ async fn the_earlier_file_takes_back_the_join_of_a_dead_node_before_and_after_th
     let _ = run(&cluster, "node replace r n3 n6 --detach").await.done();
     apply(&cluster, &earlier, "")
         .await
-        .refused(&["node abort r"]);
+        .refused(&["change abort r"]);
     let reverted = apply(&cluster, &earlier, "--allow-drain n6").await.json();
     assert_eq!(reverted["state"], "matches");
 

@@ -639,7 +639,7 @@ fn newcomer(member: &Member, members: &[Member], ring: &Projection) -> Result<Pr
         let keep = leaving.find(|one| matches!(one.kind, ChangeKind::Drain | ChangeKind::Replace));
         let keep = keep.map(|one| {
             format!(
-                "to keep it, run `annulus node abort RING {}`. Otherwise ",
+                "to keep it, run `annulus change abort RING {}`. Otherwise ",
                 one.id
             )
         });

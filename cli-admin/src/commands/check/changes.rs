@@ -174,7 +174,7 @@ fn stuck(ring: &RingView, idle_ms: u64) -> Advice {
                 format!("change {id} ({})", change.sentence()),
                 format!(
                     "resolve what `annulus explain change RING {id}` shows, or run \
-                 `annulus node abort RING {id}`"
+                 `annulus change abort RING {id}`"
                 ),
             ),
             None if ring.is_balancing() => (

@@ -14,7 +14,7 @@ pub fn remedy(ring: &RingView, node: &NodeView) -> String {
         return "start it with an empty directory, which begins its rebuild".to_owned();
     }
     if let Some(ChangeView { id, .. }) = abortable_join(ring, node) {
-        return format!("{RESTART}; if it will not return, run `annulus node abort RING {id}`");
+        return format!("{RESTART}; if it will not return, run `annulus change abort RING {id}`");
     }
     if let Some(rollback) = ring.condition(Code::OnlyReplicaDown, name) {
         // The former owners still hold its slots, which a removal would abandon.

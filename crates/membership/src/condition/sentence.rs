@@ -453,7 +453,7 @@ impl Display for Condition {
                 may_settle: true,
             } => write!(
                 f,
-                "soak: {} s left; end it now with `annulus node settle RING`",
+                "soak: {} s left; end it now with `annulus change settle RING`",
                 seconds(*left_ms)
             ),
             Detail::WarmUp { left_ms } => write!(f, "warm-up: {} s left", seconds(*left_ms)),
@@ -591,7 +591,7 @@ fn work(proof: Proof) -> &'static str {
 
 fn abort(change: Option<ChangeId>) -> String {
     let change = change.map_or("CHANGE".to_owned(), |id| id.to_string());
-    format!("`annulus node abort RING {change}`")
+    format!("`annulus change abort RING {change}`")
 }
 
 fn join(nodes: &[NodeId], separator: &str) -> String {

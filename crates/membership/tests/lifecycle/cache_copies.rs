@@ -44,11 +44,11 @@ fn a_soak_counts_only_finished_copies_and_offers_an_abort_for_the_rest() {
         assert!(copied.contains(&copies.copied), "{slow:?}: {copies:?}");
         let (advice, warns) = (advice(&world), !slow.is_empty() && !warm_up.is_none());
         assert_eq!(
-            advice.contains(&format!("node abort RING {drain}")),
+            advice.contains(&format!("change abort RING {drain}")),
             warns,
             "{advice}"
         );
-        assert_eq!(advice.contains("node settle"), !warns, "{advice}");
+        assert_eq!(advice.contains("change settle"), !warns, "{advice}");
     }
 }
 

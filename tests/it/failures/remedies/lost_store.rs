@@ -141,7 +141,7 @@ async fn single_replicas_that_have_just_switched_return_to_their_former_owners()
         .run("node accept-old-data r n4")
         .await
         .refused(&["former owner"]);
-    ring.follow(&advice, "node abort").await;
+    ring.follow(&advice, "change abort").await;
     ring.becomes_healthy().await;
 }
 

@@ -914,7 +914,7 @@ pub enum Rejection {
         ranges: u32,
     },
     /// The soak period has not ended.
-    #[error("the soak has {left_ms} ms left; end it now with `annulus node settle RING`")]
+    #[error("the soak has {left_ms} ms left; end it now with `annulus change settle RING`")]
     Soaking {
         /// The remaining time, in ms.
         left_ms: u64,
@@ -963,7 +963,7 @@ pub enum Rejection {
     /// A plan cannot be made or committed while changes are queued or running.
     #[error(
         "{count} pending change(s) would make the plan stale; wait for them or abort them, \
-         starting with `annulus node abort RING {first}`, then plan again"
+         starting with `annulus change abort RING {first}`, then plan again"
     )]
     ChangesPending {
         /// The first pending change.

@@ -220,7 +220,7 @@ fn follows_status_advice(world: &mut World) {
     let mut changes: Vec<ChangeId> = ring.changes.iter().filter_map(open_removal_id).collect();
     // A switch to a single replica that has died is rolled back.
     changes.extend(waits.iter().find_map(|wait| {
-        let (_, id) = wait.split_once("roll back with `annulus node abort RING ")?;
+        let (_, id) = wait.split_once("roll back with `annulus change abort RING ")?;
         id.split('`').next()?.parse().ok().map(ChangeId)
     }));
     if waits
