@@ -106,7 +106,10 @@ impl Client {
         } else {
             let watcher = Watcher {
                 endpoints: endpoints.clone(),
-                revocations: (config.cache_dir.as_ref()).map(|dir| Saver::start(dir, &dial)),
+                revocations: config
+                    .cache_dir
+                    .as_ref()
+                    .map(|dir| Saver::start(dir, &dial)),
                 config,
                 current: Arc::clone(&current),
                 status_cell: Arc::clone(&status_cell),

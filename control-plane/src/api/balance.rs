@@ -180,7 +180,9 @@ fn round(round: &Round, lists_slots: bool) -> v1::BalanceRound {
         planned: round.moves.slot_count() as u32,
         moved: round.moved.len() as u32,
         transfers: transfers.map(with_slots).collect(),
-        failure: (round.failure.as_ref())
+        failure: round
+            .failure
+            .as_ref()
             .map_or_else(String::new, |(node, cause)| format!("{node} {cause}")),
         dropped_keys: round.dropped_keys.unwrap_or(0),
     }

@@ -20,7 +20,10 @@ pub(super) fn message(
     let listed = condition.slots.0.iter().take(max_spans).copied();
     v1::Condition {
         code: condition.code().as_str().to_owned(),
-        node: (condition.node.as_ref()).map_or_else(String::new, ToString::to_string),
+        node: condition
+            .node
+            .as_ref()
+            .map_or_else(String::new, ToString::to_string),
         slots: span_messages(&Spans(listed.collect())),
         slot_count: u32::try_from(condition.slot_count).unwrap_or(u32::MAX),
         since_ms: condition.since.map(|since| match since {

@@ -120,7 +120,9 @@ pub(super) fn audit(state: &State, name: &RingName, ring: &RingState) -> v1::Aud
     let fenced = moves.filter(|one| one.fenced_since_ms.is_some());
     v1::AuditStoresResponse {
         map: Some(map),
-        declared: (ring.roster.keys())
+        declared: ring
+            .roster
+            .keys()
             .filter(|node| !ring.members.contains_key(*node) && ring.registered(node).is_some())
             .map(|node| member(ring, node))
             .collect(),

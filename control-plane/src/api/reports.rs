@@ -50,7 +50,9 @@ pub(super) fn report(
         slots,
         sealed: decode_all(sealed, batch_positions)?,
         confirmed: decode_all(confirmed, batch_positions)?,
-        busy: (message.busy).map(|busy| busy.waves.into_iter().map(BatchId).collect()),
+        busy: message
+            .busy
+            .map(|busy| busy.waves.into_iter().map(BatchId).collect()),
         moves: decode_all(message.moves, move_progress)?,
         retained: decode_all(&message.retained, convert::slot_set)?,
         copied_bytes: message.copied_bytes,
@@ -65,11 +67,13 @@ pub(super) fn report(
         fenced: fenced.map(BatchId).collect(),
         succeeded: decode_all(failovers, succeeded)?,
         hits: message.hits.map(hits).transpose()?,
-        store_reset: (message.store_reset).map(|reset| annulus_membership::reports::StoreReset {
-            message: printable(&reset.message),
-            is_loss: reset.lost,
-            at_ms: reset.at_ms,
-        }),
+        store_reset: message
+            .store_reset
+            .map(|reset| annulus_membership::reports::StoreReset {
+                message: printable(&reset.message),
+                is_loss: reset.lost,
+                at_ms: reset.at_ms,
+            }),
         warm_up_loss: message
             .warm_up_loss
             .map(|loss| annulus_membership::reports::WarmUpLoss {
@@ -83,14 +87,21 @@ pub(super) fn report(
             .lost_slots
             .as_ref()
             .is_some_and(|lost| lost.unchecked),
-        gaps: (message.lost_slots.as_ref())
+        gaps: message
+            .lost_slots
+            .as_ref()
             .and_then(|lost| Some(gaps(ring, lost.gaps.as_ref()?)))
             .unwrap_or_default(),
         loss: message.lost_slots.map(|lost| loss(ring, lost)),
-        untrusted: (message.untrusted_slots.into_iter().map(Slot))
+        untrusted: message
+            .untrusted_slots
+            .into_iter()
+            .map(Slot)
             .filter(|slot| slot.index() < ring.slots.slot_count())
             .collect(),
-        failing: (message.failing_peers.into_iter())
+        failing: message
+            .failing_peers
+            .into_iter()
             .filter_map(|peer| NodeId::new(peer).ok())
             .filter(|peer| ring.members.contains_key(peer))
             .collect(),
@@ -158,7 +169,11 @@ pub(super) fn problem(problem: v1::Problem) -> Problem {
 
 fn move_progress(message: v1::MoveReport) -> Result<(BatchId, MoveProgress), ApiError> {
     const MAX_CURSOR_BYTES: usize = 1_024;
-    if let Some(cursor) = (message.cursor.as_ref()).filter(|one| one.len() > MAX_CURSOR_BYTES) {
+    if let Some(cursor) = message
+        .cursor
+        .as_ref()
+        .filter(|one| one.len() > MAX_CURSOR_BYTES)
+    {
         let reason = format!(
             "{} bytes, expected at most {MAX_CURSOR_BYTES}",
             cursor.len()

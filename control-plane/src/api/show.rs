@@ -37,13 +37,12 @@ pub(crate) fn ring(
     let found = reports
         .map(|reports| condition::conditions_with(state, ring, &view.totals, reports, now_ms));
     // The deletion of old copies blocks no change, so its problems are only warnings.
-    let (cleanup, blockers): (Vec<_>, Vec<_>) =
-        (found.iter().flatten().cloned()).partition(|one| {
-            one.is_reset()
-                || one.is_cleanup()
-                || one.is_missing_keys()
-                || one.code() == condition::Code::DrainedNodeDown
-        });
+    let (cleanup, blockers): (Vec<_>, Vec<_>) = found.iter().flatten().cloned().partition(|one| {
+        one.is_reset()
+            || one.is_cleanup()
+            || one.is_missing_keys()
+            || one.code() == condition::Code::DrainedNodeDown
+    });
     let waiting = hints::fill_all(&condition::sentences(&blockers), name.as_str());
     let removals = condition::removal_notices(ring, wall_ms);
     let notices = reports.map_or_else(Vec::new, |it| condition::store_notices(ring, it));
@@ -145,7 +144,10 @@ pub(crate) fn ring(
         auto_remove_ms: has_agents.then_some(ring.auto_remove_ms.unwrap_or(0)),
         self_service: (has_agents && Feature::SelfService.is_in(state.feature_level))
             .then_some(ring.sidecars.self_service),
-        state_losses: (ring.sidecars.losses.iter())
+        state_losses: ring
+            .sidecars
+            .losses
+            .iter()
             .filter(|(_, loss)| loss.is_recent(wall_ms))
             .map(|(node, loss)| v1::StateLoss {
                 node: node.to_string(),
@@ -163,7 +165,10 @@ pub(crate) fn ring(
         batches: count(ring.batches.len()),
         // Use the starting epoch, which stays the same while a client waits for its conversion to
         // end.
-        converting_since_epoch: (ring.repartition.as_ref().map(|one| one.begun))
+        converting_since_epoch: ring
+            .repartition
+            .as_ref()
+            .map(|one| one.begun)
             .or(ring.conversion.as_ref().map(|one| one.begun))
             .map_or(0, |begun| begun.0),
         repartition: super::repartition::status(name.as_str(), ring, reports, now_ms),
@@ -349,7 +354,9 @@ fn nodes(view: &RingView, reports: Option<&Reports>, now_ms: u64) -> Vec<v1::Nod
     let mut graces: BTreeMap<&NodeId, u64> = BTreeMap::new();
     for copies in ring.retained.iter().filter(|one| !one.kept.is_empty()) {
         let longest = graces.entry(&copies.node).or_default();
-        *longest = (copies.grace_left_ms(ring.config.grace_ms, ring_time_ms)).max(*longest);
+        *longest = copies
+            .grace_left_ms(ring.config.grace_ms, ring_time_ms)
+            .max(*longest);
     }
     let shares = view.totals.shares(ring);
     let service = |node: &NodeId| Some(ring.registered(node)?.service.as_ref()?.to_string());
@@ -471,7 +478,10 @@ pub(super) fn change(id: u64, record: &ChangeRecord) -> v1::ChangeStatus {
         },
         state: state.into(),
         reason,
-        dropped: (record.cold.unwrap_or_default().reasons())
+        dropped: record
+            .cold
+            .unwrap_or_default()
+            .reasons()
             .map(|(count, name, _)| (name.to_owned(), count))
             .collect(),
         accept_command: unreadable.and_then(|_| hints::accept_command(&record.change)),

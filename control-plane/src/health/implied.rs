@@ -49,7 +49,10 @@ pub(super) fn conditions(ring: &RingStatus, times: Option<Times>) -> Vec<Conditi
 
 /// The conditions that a server may show only in other fields: an old one, or one at feature level 1.
 fn unlisted(ring: &RingStatus) -> Vec<Condition> {
-    let obstacle = (ring.repartition.as_ref()).and_then(|one| one.waiting_for.first());
+    let obstacle = ring
+        .repartition
+        .as_ref()
+        .and_then(|one| one.waiting_for.first());
     let candidates = match &ring.recovery {
         Some(reason) => vec![(Critical, Code::RingRecovery, Some(reason))],
         None => vec![
@@ -62,7 +65,8 @@ fn unlisted(ring: &RingStatus) -> Vec<Condition> {
             ),
         ],
     };
-    (candidates.into_iter())
+    candidates
+        .into_iter()
         .filter(|(_, code, _)| with_code(ring, *code).next().is_none())
         .filter_map(|(severity, code, reason)| Some(condition(severity, code, "", reason?.clone())))
         .collect()
@@ -199,12 +203,19 @@ fn services(ring: &RingStatus, found: &mut Vec<Condition>) {
 }
 
 fn balancer(ring: &RingStatus, found: &mut Vec<Condition>) {
-    let Some(balance) = (ring.balance.as_ref()).filter(|one| one.mode() == BalanceMode::On) else {
+    let Some(balance) = ring
+        .balance
+        .as_ref()
+        .filter(|one| one.mode() == BalanceMode::On)
+    else {
         return;
     };
     let mut warn = |code, message| found.push(condition(Warning, code, "", message));
     let reason = &balance.reason;
-    let limit_ms = (balance.every_ms.saturating_mul(MAX_UNMEASURED_ROUNDS)).max(MIN_UNMEASURED_MS);
+    let limit_ms = balance
+        .every_ms
+        .saturating_mul(MAX_UNMEASURED_ROUNDS)
+        .max(MIN_UNMEASURED_MS);
     if BalanceState::of(&balance.state) == BalanceState::Unsupported {
         let message = format!("the balancer is on, but cannot move this ring's slots: {reason}");
         warn(Code::BalanceUnsupported, message);
@@ -260,7 +271,10 @@ pub fn stall(idle_ms: u64, is_copying: bool, limit_ms: Option<u64>) -> Option<Se
 
 fn stuck(ring: &RingStatus, times: Times) -> Option<Condition> {
     // Progress outside a transition publishes an epoch.
-    let idle_ms = (ring.transition.as_ref().and_then(|one| one.idle_ms))
+    let idle_ms = ring
+        .transition
+        .as_ref()
+        .and_then(|one| one.idle_ms)
         .unwrap_or(times.wall_ms.saturating_sub(times.published_ms));
     let copies = [Task::Copy, Task::CatchUp].map(Task::as_str);
     let is_copying = moves(ring)

@@ -8,7 +8,9 @@ use crate::names::Liveness;
 
 /// The members that have not left.
 pub(super) fn current(ring: &RingStatus) -> impl Iterator<Item = &NodeStatus> {
-    (ring.nodes.iter()).filter(|one| one.member && one.state() != MemberState::Removed)
+    ring.nodes
+        .iter()
+        .filter(|one| one.member && one.state() != MemberState::Removed)
 }
 
 pub(super) fn liveness(node: &NodeStatus) -> Liveness {

@@ -50,7 +50,9 @@ pub fn by_code(ring: &v1::RingStatus) -> impl Iterator<Item = (Code, usize, Seve
 }
 
 fn with_code(ring: &v1::RingStatus, code: Code) -> impl Iterator<Item = &v1::Condition> + Clone {
-    (ring.conditions.iter()).filter(move |one| one.code == code.as_str())
+    ring.conditions
+        .iter()
+        .filter(move |one| one.code == code.as_str())
 }
 
 fn has(ring: &v1::RingStatus, code: Code, node: &str) -> bool {

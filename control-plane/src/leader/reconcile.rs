@@ -636,7 +636,9 @@ fn running_timers(state: &State) -> BTreeSet<(RingName, Timer)> {
             let timer = Timer::Maintenance(node.clone(), maintenance.until_ms);
             running.insert((name.clone(), timer));
         }
-        let counted = (ring.auto_removals.iter())
+        let counted = ring
+            .auto_removals
+            .iter()
             .filter(|one| ring.recovery.is_none() && one.left_ms(state.ring_time_ms) > 0);
         running.extend(counted.map(|one| (name.clone(), Timer::Removal(one.counts_until_ms))));
         let mut kept = ring.retained.iter().filter(|one| !one.kept.is_empty());

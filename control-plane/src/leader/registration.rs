@@ -119,7 +119,7 @@ pub(crate) async fn spare(
 fn check_sources(context: &Context, ring: &RingName, node: &NodeId) -> Result<(), Rejection> {
     let now_ms = context.clock.now_ms();
     context.read_state(|state| match state.rings.get(ring) {
-        Some(known) => (context.streams).with_reports(ring, |reports| {
+        Some(known) => context.streams.with_reports(ring, |reports| {
             check_rebuild_sources(known, reports, node, now_ms)
         }),
         None => Ok(()),

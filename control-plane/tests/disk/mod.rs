@@ -258,7 +258,10 @@ unsafe extern "C" fn posix_fadvise(fd: c_int, from: off64_t, length: off64_t, ho
     let notes = notes();
     if let (Some(notes), Some(file)) = (notes.as_ref(), path_of(fd))
         && (from, length, how) == (0, 0, libc::POSIX_FADV_DONTNEED)
-        && (notes.ops.iter()).any(|op| matches!(op, Op::FailedSync { path } if *path == file))
+        && notes
+            .ops
+            .iter()
+            .any(|op| matches!(op, Op::FailedSync { path } if *path == file))
     {
         let mut disk = image::Disk::default();
         notes.ops.iter().for_each(|op| disk.take(op));

@@ -125,7 +125,11 @@ impl NodeView {
     /// # Errors
     /// The reason why it may not.
     pub fn may_resume(&self, endpoint: &Endpoint) -> Result<(), Excluded> {
-        let member = (self.lookup.as_ref().zip(self.own)).and_then(|(of, own)| of.member(own));
+        let member = self
+            .lookup
+            .as_ref()
+            .zip(self.own)
+            .and_then(|(of, own)| of.member(own));
         match member {
             None => Err(Excluded::NotMember),
             Some(member) if member.availability == Availability::Down => Err(Excluded::MarkedDown),
@@ -170,7 +174,10 @@ impl NodeView {
             };
             let mut staying = sets.old.iter().filter(|one| sets.new.contains(one));
             sets.old.len().min(sets.new.len()) > 1
-                && (sets.write_set().iter()).all(|one| *one == own || vouching.contains_key(one))
+                && sets
+                    .write_set()
+                    .iter()
+                    .all(|one| *one == own || vouching.contains_key(one))
                 && (all_vouch || staying.any(takes_part))
         };
         slots.into_iter().filter(may_resume).collect()
@@ -209,7 +216,9 @@ pub fn cache_may_resume(
     let up = up.filter(|member| member.availability == Availability::Up);
     let (own, peers): (Vec<&Member>, Vec<&Member>) = up.partition(|one| one.node_id == *node);
     let confirms = |peer: &&Member| {
-        (statements.get(&peer.node_id)).is_some_and(|one| one.confirms(stamp, checksum))
+        statements
+            .get(&peer.node_id)
+            .is_some_and(|one| one.confirms(stamp, checksum))
     };
     !own.is_empty()
         && !peers.is_empty()

@@ -200,7 +200,9 @@ fn history(ring: &RingState, slot: Slot, lists: &[KeptList]) -> Vec<v1::RangeEve
             cause: cause.into(),
             transition: transition.map(|transition| transition.0),
             changes: changes_of(ring, transition),
-            balance: (ring.balance.cause(slot, kept.epoch))
+            balance: ring
+                .balance
+                .cause(slot, kept.epoch)
                 .filter(|_| kept.generation == ring.generation)
                 .map(|(round, transfer)| balance::transfer(round, transfer)),
         });

@@ -69,8 +69,10 @@ pub(super) async fn check(
         let (mut found, mut unknown) = (Vec::new(), Vec::new());
         for (node, has_service) in &nodes {
             let is_own = |one: &v1::NodeStatus| one.node_id == node.as_str();
-            let is_connected =
-                (status.nodes.iter()).any(|one| is_own(one) && one.linked == Some(true));
+            let is_connected = status
+                .nodes
+                .iter()
+                .any(|one| is_own(one) && one.linked == Some(true));
             match status.node_load.get(node.as_str()) {
                 Some(load) if load.foreign_keys > 0 => found.push((node, load.foreign_keys)),
                 Some(load) if !load.foreign_keys_unknown => {}
@@ -197,7 +199,9 @@ fn is_valid(admin: &Admin, name: &RingName, command: &RingCommand) -> bool {
             command,
         },
     };
-    (admin.context).read_state(|state| state.check(&request).is_ok())
+    admin
+        .context
+        .read_state(|state| state.check(&request).is_ok())
 }
 
 /// The ring's status as the leader knows it. It has no loads while there is no leader.

@@ -37,7 +37,9 @@ pub(super) async fn end(
     on_exit: bool,
 ) {
     let now_ms = context.clock.now_ms();
-    (context.streams).with_reports(ring, |reports| reports.request_drain(node, now_ms));
+    context
+        .streams
+        .with_reports(ring, |reports| reports.request_drain(node, now_ms));
     let deadline = Instant::now() + MAX_WAIT.min(call.work_timeout() / 2);
     while blocks_drain(context, ring, node, on_exit) && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;

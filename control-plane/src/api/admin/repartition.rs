@@ -176,7 +176,9 @@ pub(super) async fn plan(
     Ok(v1::RepartitionPlan {
         hash: preview.target.0.to_string(),
         seed: preview.target.1,
-        bytes: (costs.iter()).try_fold(0_u64, |sum, cost| Some(sum.saturating_add(cost.incoming?))),
+        bytes: costs
+            .iter()
+            .try_fold(0_u64, |sum, cost| Some(sum.saturating_add(cost.incoming?))),
         duration_ms: costs.iter().filter_map(|cost| cost.duration_ms).max(),
         nodes: costs.iter().map(node).collect(),
         notes: hints::fill_all(&notes, name.as_str()),

@@ -142,11 +142,15 @@ async fn check_rebuild(
     let check = |state: &State| {
         let has_begun = |ring: &RingState| ring.registered(node).is_some_and(|one| one.rebuilding);
         let is_open = needs_only_confirmation(state, request_id, name, command);
-        let Some(ring) = (state.rings.get(name)).filter(|ring| is_open && !has_begun(ring)) else {
+        let Some(ring) = state
+            .rings
+            .get(name)
+            .filter(|ring| is_open && !has_begun(ring))
+        else {
             return Ok(());
         };
         let now_ms = context.clock.now_ms();
-        (context.streams).with_reports(name, |reports| {
+        context.streams.with_reports(name, |reports| {
             check_rebuild_sources(ring, reports, node, now_ms)
         })
     };

@@ -29,7 +29,10 @@ async fn check(
     call.linearize(&admin.context).await?;
     let verdict = admin.context.read_state(|state| {
         let known = state.rings.get(&RingName::new(ring).ok()?)?;
-        (known.sidecars.self_service).then(|| is_own(known, identity.name()))
+        known
+            .sidecars
+            .self_service
+            .then(|| is_own(known, identity.name()))
     });
     let caller = &call.caller;
     let message = match verdict {

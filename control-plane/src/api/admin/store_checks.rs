@@ -30,7 +30,8 @@ pub(super) async fn run(context: &Context, call: &Call, ring: &RingName) -> BTre
         up.map(|one| one.node_id.clone()).collect()
     });
     let results = Vec::from_iter(unchecked.iter().filter_map(|node| {
-        let result = (context.streams)
+        let result = context
+            .streams
             .with_tasks(ring, node, |tasks| Some(tasks?.add(task_for(&call.caller))));
         Some((node.clone(), result??))
     }));

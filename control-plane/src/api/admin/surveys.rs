@@ -74,7 +74,8 @@ fn survey(survey: &v1::MemberSurvey) -> Result<Survey, ApiError> {
         zone: present(&survey.zone)
             .map(|zone| convert::zone("surveys.zone", zone))
             .transpose()?,
-        weight: (survey.weight)
+        weight: survey
+            .weight
             .map(|weight| convert::weight("surveys.weight", weight))
             .transpose()?,
         token: move_task::token_of(convert::required("surveys.token", survey.token)?),
@@ -101,13 +102,16 @@ fn record(node: &NodeId, entry: &v1::member_survey::Entry) -> Result<Record, Api
     let address =
         present(&entry.to_address).map(|to| convert::endpoint("surveys.entries.to_address", to));
     let address = address.transpose()?;
-    let replicas =
-        (entry.replicas.iter()).map(|one| convert::node_id("surveys.entries.replicas", one));
+    let replicas = entry
+        .replicas
+        .iter()
+        .map(|one| convert::node_id("surveys.entries.replicas", one));
     Ok(Record {
         slots: entry.slots.iter().copied().map(Slot).collect(),
         state,
         // No ring has generation 0, and many stores keep zeros where they have no token.
-        activation: (entry.activation)
+        activation: entry
+            .activation
             .filter(|token| token.generation > 0)
             .map(move_task::token_of),
         destination: to.transpose()?.map(|to| (to, address)),

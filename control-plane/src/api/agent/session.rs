@@ -242,7 +242,8 @@ impl Session {
         let is_current = match message.message {
             Some(from_agent::Message::Renew(renew)) => {
                 self.ack_pending = Some(renew.seq);
-                (self.unsent_tasks).extend(self.stream.exchange_tasks(renew.task_results));
+                self.unsent_tasks
+                    .extend(self.stream.exchange_tasks(renew.task_results));
                 // Readiness can change with time alone, which wakes no stream.
                 let restart = self.last_directive.as_ref().and_then(|last| last.restart);
                 self.directive_pending |= restart.is_some_and(|restart| !restart.ready);
@@ -256,7 +257,8 @@ impl Session {
                 if let Some(report) = renew.slot_load.map(balance::report) {
                     self.context.read_state(|state| {
                         let (ring, node) = (self.ring(state)?, &self.hello.node_id);
-                        (self.stream).with_reports(|all| all.take_load(ring, node, &report, now_ms))
+                        self.stream
+                            .with_reports(|all| all.take_load(ring, node, &report, now_ms))
                     });
                 }
                 self.stream.renew(now_ms)

@@ -113,7 +113,9 @@ impl RingGauges {
         set(&self.lagging_watchers, labels, lagging as f64);
 
         self.add_load(name, ring, RingLoad::of(context, view));
-        (self.balance_moves.get_or_create(labels)).inc_by(ring.balance.moved);
+        self.balance_moves
+            .get_or_create(labels)
+            .inc_by(ring.balance.moved);
         let Some(reports) = view.reports() else {
             return;
         };

@@ -74,7 +74,8 @@ impl Observed<'_> {
             return None;
         }
         let running = || {
-            (ring.open_changes()).filter(|(_, one)| matches!(one.phase, ChangePhase::Running(_)))
+            ring.open_changes()
+                .filter(|(_, one)| matches!(one.phase, ChangePhase::Running(_)))
         };
         // A member that is dead or stopping cannot keep its slots.
         if running().any(|(_, one)| one.by != Requester::Operator || one.removal().is_some()) {

@@ -177,7 +177,7 @@ impl Observed<'_> {
             stopped.retain(|node| self.can_restart(node));
             let mut old = replicas.clone();
             old.retain(|node| {
-                (self.health(node))
+                self.health(node)
                     .is_some_and(|one| outage.slots.iter().any(|slot| one.awaits_repair(*slot)))
             });
             let mut full = replicas.clone();
@@ -189,7 +189,8 @@ impl Observed<'_> {
                 OutageCause::OwnerDataOld => self.untrusted_since(&outage.node),
                 OutageCause::OwnerCutOff => self.cut_off_since(&outage.node),
                 // The latest failure is the one that took the quorum away.
-                OutageCause::NoWriteQuorum => (replicas.iter())
+                OutageCause::NoWriteQuorum => replicas
+                    .iter()
                     .filter_map(|node| self.unresponsive_since(node).or(self.stalled_since(node)))
                     .chain(full.iter().filter_map(|node| self.full_since(node)))
                     .min(),

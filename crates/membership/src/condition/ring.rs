@@ -65,7 +65,8 @@ impl Observed<'_> {
             && auto_remove::frozen(state, ring, reports)
             && ring.members.keys().any(is_left)
         {
-            let removed = (auto_remove::counted(state, ring).into_iter())
+            let removed = auto_remove::counted(state, ring)
+                .into_iter()
                 .map(|one| (one.node.clone(), one.left_ms(state.ring_time_ms)))
                 .collect();
             found.push(Condition::new(Detail::AutoRemoveSuspended { removed }));

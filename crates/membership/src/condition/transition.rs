@@ -45,7 +45,9 @@ impl Observed<'_> {
                 found.push(Condition::at(node, Detail::AwaitingProbe { probe }));
             }
         }
-        let dead = (ring.forced_removals()).filter_map(|(node, _)| ring.members.get(node));
+        let dead = ring
+            .forced_removals()
+            .filter_map(|(node, _)| ring.members.get(node));
         // A safety window has its own condition.
         let unfenced = dead.filter(|one| {
             ring.config.safety_window_ms.is_none() && removal::blocks_failover(ring, one)
@@ -100,7 +102,10 @@ impl Observed<'_> {
             && ring.seals_at_switch()
             && !ring.is_past_rollback()
             && stopped
-            && (ring.members.get(node)).is_some_and(|one| transition.lists(one.handle))
+            && ring
+                .members
+                .get(node)
+                .is_some_and(|one| transition.lists(one.handle))
         {
             let change = transition.changes.first().copied();
             return Some(at(Detail::OnlyReplicaDown { change }));
@@ -126,7 +131,9 @@ impl Observed<'_> {
             }
             Missing::Link | Missing::Ack(_) => (0, None),
         };
-        let unresponsive_sources = (gap.from.iter())
+        let unresponsive_sources = gap
+            .from
+            .iter()
             .filter(|source| {
                 self.health(source)
                     .is_some_and(|one| one.liveness() != LivenessState::Up)
@@ -139,7 +146,8 @@ impl Observed<'_> {
             unresponsive_sources,
             lag,
             stopped,
-            join: (self.abortable_join(transition, node))
+            join: self
+                .abortable_join(transition, node)
                 .filter(|_| self.health(node).is_some_and(Health::holds_up_its_join)),
         };
         Some(at(detail).with_count(count))
@@ -152,7 +160,9 @@ impl Observed<'_> {
             return None;
         }
         let joins = |id: &ChangeId| {
-            (ring.changes.get(id)).is_some_and(|one| one.change.joiner() == Some(node))
+            ring.changes
+                .get(id)
+                .is_some_and(|one| one.change.joiner() == Some(node))
         };
         transition.changes.iter().copied().find(joins)
     }

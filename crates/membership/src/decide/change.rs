@@ -80,7 +80,10 @@ pub(super) fn refuse_join(
     id: ChangeId,
     keys: u64,
 ) -> Result<Decision, Rejection> {
-    let queued = (ring.changes.get(&id)).filter(|one| one.phase == ChangePhase::Queued);
+    let queued = ring
+        .changes
+        .get(&id)
+        .filter(|one| one.phase == ChangePhase::Queued);
     let joiner = queued.and_then(ChangeRecord::unconfirmed_joiner);
     let node = joiner
         .ok_or(Rejection::UnknownChange { change: id })?

@@ -134,7 +134,11 @@ fn check(ring: &RingState, begun: Epoch, evidence: &[NodeEvidence]) -> Result<()
         if !ring.has_incarnation(&one.node, one.incarnation) {
             return Err(EvidenceFault::Incarnation(one.node.clone()));
         }
-        if (ring.repartition.as_ref()).is_some_and(|running| running.session != one.session) {
+        if ring
+            .repartition
+            .as_ref()
+            .is_some_and(|running| running.session != one.session)
+        {
             return Err(EvidenceFault::Session(one.node.clone()));
         }
         if one.acked_epoch < begun {

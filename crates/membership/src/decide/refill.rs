@@ -17,7 +17,11 @@ pub(super) fn decide(ring: &RingState, command: &RefillCommand) -> Result<Decisi
         RefillCommand::Plan { losses, starts, .. } => {
             for (node, loss) in losses {
                 ring.member(node)?;
-                if (loss.slots.slots()).any(|slot| slot.index() >= ring.slots.slot_count()) {
+                if loss
+                    .slots
+                    .slots()
+                    .any(|slot| slot.index() >= ring.slots.slot_count())
+                {
                     return Err(Rejection::StaleTarget);
                 }
             }

@@ -39,7 +39,11 @@ pub(super) fn renew_terms(
     loses_state: bool,
 ) -> Result<Decision, Rejection> {
     registered(ring, node, incarnation)?;
-    let is_done = (ring.sidecars.instances.get(node)).is_some_and(|known| known == instance);
+    let is_done = ring
+        .sidecars
+        .instances
+        .get(node)
+        .is_some_and(|known| known == instance);
     if is_done || !ring.capabilities().has_leases {
         return Ok(Decision::default());
     }
@@ -80,7 +84,10 @@ pub(super) fn evacuate(
     let fold = fold::fold_only(ring, changes);
     let leavers = Vec::from_iter(fold.leavers.iter().filter_map(|node| ring.handle(node)));
     let leaves = |list: &[_]| list.iter().any(|handle| leavers.contains(handle));
-    let owned = (ring.slots.slots()).filter(|slot| leaves(ring.slots.list(*slot)));
+    let owned = ring
+        .slots
+        .slots()
+        .filter(|slot| leaves(ring.slots.list(*slot)));
     if changes.is_empty()
         || !changes.iter().all(is_queued_exit)
         || fold.accepted != changes

@@ -91,8 +91,12 @@ impl RingState {
         let best = up.filter_map(|one| self.by_handle(*one)).min_by_key(|one| {
             (
                 self.awaits_refill(one.handle, slot),
-                (losses.get(&one.node_id)).is_some_and(|loss| loss.slots.contains(slot)),
-                (avoided.get(&one.node_id)).is_some_and(|slots| slots.contains(slot)),
+                losses
+                    .get(&one.node_id)
+                    .is_some_and(|loss| loss.slots.contains(slot)),
+                avoided
+                    .get(&one.node_id)
+                    .is_some_and(|slots| slots.contains(slot)),
                 self.maintenance.contains_key(&one.node_id),
             )
         });

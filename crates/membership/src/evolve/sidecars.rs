@@ -11,7 +11,9 @@ impl RingState {
             self.reigns[slot.index()] = self.epoch;
             self.last_changes[slot.index()] = self.epoch;
         }
-        (self.sidecars.instances).insert(node.clone(), instance.to_owned());
+        self.sidecars
+            .instances
+            .insert(node.clone(), instance.to_owned());
     }
 
     pub(super) fn note_loss(&mut self, node: &NodeId, loss: StateLoss) {

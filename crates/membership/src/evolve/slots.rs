@@ -55,7 +55,8 @@ impl RingState {
         self.layout_epoch = self.epoch;
         let ended = self.batches.0.remove(&batch);
         if let Some(one) = ended.filter(|one| self.may_be_balancing(one)) {
-            (self.balance).note_handover(&one.owner, &one.successor, &one.slots, self.epoch);
+            self.balance
+                .note_handover(&one.owner, &one.successor, &one.slots, self.epoch);
         }
     }
 

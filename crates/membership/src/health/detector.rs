@@ -58,9 +58,13 @@ impl Reports {
         // fault shows only under writes and would recur.
         for batch in ring.batches.values().filter(|batch| batch.intent.is_some()) {
             let owner = ring.members.get(&batch.owner);
-            let cut_off = (self.nodes.get(&batch.owner)).is_some_and(|one| !one.cut_off.is_empty());
+            let cut_off = self
+                .nodes
+                .get(&batch.owner)
+                .is_some_and(|one| !one.cut_off.is_empty());
             if cut_off && owner.is_some_and(|one| one.availability == Availability::Up) {
-                (self.damped).insert(batch.owner.clone(), now_ms + HOLD_DOWN_MS);
+                self.damped
+                    .insert(batch.owner.clone(), now_ms + HOLD_DOWN_MS);
             }
         }
         let nodes = self.nodes.iter().filter(|(_, report)| !report.linked);
@@ -131,7 +135,9 @@ impl Reports {
         }
         // A busy store is no reason to mark a member down, nor to mark it up.
         let stays_down = member.availability == Availability::Down
-            && (self.problem(&member.node_id)).is_some_and(|one| one.severity == Severity::Busy);
+            && self
+                .problem(&member.node_id)
+                .is_some_and(|one| one.severity == Severity::Busy);
         if stays_down || self.restarts.announced.contains(&member.node_id) {
             unheard = unheard.max(down_ms);
         }
@@ -140,7 +146,9 @@ impl Reports {
         let unresponsive_ms = unheard.min(now_ms.saturating_sub(excused_ms));
         let committed_down = member.availability == Availability::Down;
         let planned = ring.maintenance.contains_key(&member.node_id)
-            || (self.node(&member.node_id)).is_some_and(|report| report.stopping_ms.is_some());
+            || self
+                .node(&member.node_id)
+                .is_some_and(|report| report.stopping_ms.is_some());
         let Some(watched) = self.watched.get_mut(&member.node_id) else {
             // A new leader inherits the committed availability, and marks others down only after a full
             // timeout.
@@ -214,7 +222,9 @@ impl Reports {
         needed.extend(self.needed_by_drains(ring, now_ms));
         for node in needed {
             // A cache drops the entries that writers have skipped only when it sees itself marked down.
-            let is_current = (self.node(&node)).is_some_and(|report| report.adopted >= ring.epoch);
+            let is_current = self
+                .node(&node)
+                .is_some_and(|report| report.adopted >= ring.epoch);
             if !ring.capabilities().seals_handovers && !is_current {
                 continue;
             }

@@ -36,7 +36,7 @@ impl Reports {
             })
         };
         let is_requested = |node: &NodeId| self.exits.requested.get(node) > Some(&now_ms);
-        let recovering = (ring.members.values()).filter(|one| {
+        let recovering = ring.members.values().filter(|one| {
             let health = self.health(ring, one);
             health.liveness() == LivenessState::Recovering && !health.has(Fault::DeclaredDead)
         });

@@ -107,7 +107,8 @@ impl<'a> Fleet<'a> {
 
     /// Whether no member has a fault, so that no slot needs to be examined.
     pub(crate) fn is_healthy(&self) -> bool {
-        (self.replicas.values())
+        self.replicas
+            .values()
             .all(|one| one.stores && !one.has(Fault::UntrustedReplicas) && !one.has(Fault::CutOff))
     }
 
@@ -134,7 +135,9 @@ impl<'a> Fleet<'a> {
         let owner = sets.owner().and_then(|owner| self.get(owner));
         let replicates = owner.is_some_and(|owner| owner.has(Fault::LastCallFailed));
         (!self.ring.capabilities().writes_to_quorum && !replicates)
-            || (sets.groups(self.quorums).iter())
+            || sets
+                .groups(self.quorums)
+                .iter()
                 .all(|group| group.list.iter().filter(counts).count() >= group.need)
     }
 
@@ -219,7 +222,10 @@ pub fn joint_blocker(
     reports: &Reports,
     now_ms: u64,
 ) -> Option<(NodeId, Vec<Slot>)> {
-    let transition = (ring.transition.as_ref()).filter(|one| one.step <= Step::Joint)?;
+    let transition = ring
+        .transition
+        .as_ref()
+        .filter(|one| one.step <= Step::Joint)?;
     let fleet = Fleet::of(ring, reports, now_ms);
     // A member that is disconnected or suspect may be dead already.
     let is_doubtful =

@@ -36,7 +36,9 @@ impl Reports {
 
     /// Whether `node` is a member that nothing barred from `purpose` at the last refresh.
     pub(crate) fn allows(&self, ring: &RingState, node: &NodeId, purpose: Purpose) -> bool {
-        (ring.members.get(node)).is_some_and(|member| self.health(ring, member).allows(purpose))
+        ring.members
+            .get(node)
+            .is_some_and(|member| self.health(ring, member).allows(purpose))
     }
 }
 
@@ -86,9 +88,9 @@ impl<'a> Health<'a> {
             }
             Fault::OwnMaintenance => ring.maintenance.get(node).is_some_and(|one| one.by_node),
             Fault::Stopping => reported(|report| report.stopping_ms.is_some()),
-            Fault::Failing => {
-                (reports.problem(node)).is_some_and(|one| one.severity != Severity::Warning)
-            }
+            Fault::Failing => reports
+                .problem(node)
+                .is_some_and(|one| one.severity != Severity::Warning),
             Fault::DiskStalled => {
                 reports.stalled_ms(node, now_ms) >= Some(ring.config.liveness.down_ms)
             }
@@ -199,7 +201,9 @@ impl<'a> Health<'a> {
     /// A lower bound on the replicas that lack writes, or data, that their owners hold. `None` until it has
     /// reported on an open stream.
     pub(super) fn lagging(self) -> Option<usize> {
-        let report = (self.report).filter(|report| report.linked && report.has_reported())?;
+        let report = self
+            .report
+            .filter(|report| report.linked && report.has_reported())?;
         Some(
             self.incomplete()
                 .max(report.behind.max(report.catching_up) as usize),
@@ -214,7 +218,10 @@ impl<'a> Health<'a> {
             return report.unheld as usize;
         }
         let (ring, own) = (self.ring, self.member.handle);
-        let known = (report.untrusted.iter()).filter(|slot| slot.index() < ring.slots.slot_count());
+        let known = report
+            .untrusted
+            .iter()
+            .filter(|slot| slot.index() < ring.slots.slot_count());
         let sets = known.map(|slot| ring.sets(*slot));
         sets.filter(|sets| sets.old.contains(&own) || sets.read_set().contains(&own))
             .count()

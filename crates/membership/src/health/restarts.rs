@@ -53,7 +53,9 @@ impl Reports {
         let applies = state.rules().marks_down_at_exit
             && !config.capabilities().writes_to_quorum
             && config.replication.rf > 1;
-        let stopping = (ring.members.values())
+        let stopping = ring
+            .members
+            .values()
             .filter(|member| applies && self.stops_as_announced(ring, member));
         self.restarts.announced = stopping.map(|member| member.node_id.clone()).collect();
     }

@@ -43,7 +43,8 @@ pub fn at_risk_from_old_replicas(ring: &RingState, reports: &Reports, dead: &Mem
     let is_at_risk = |slot: &Slot| {
         let list = ring.slots.list(*slot);
         let is_old = |handle: &Handle| {
-            (old.iter()).any(|(other, slots)| other == handle && slots.contains(slot))
+            old.iter()
+                .any(|(other, slots)| other == handle && slots.contains(slot))
         };
         // A member in maintenance can be rebuilt without being marked down.
         let is_current =
@@ -105,7 +106,9 @@ pub(crate) fn is_emptied(ring: &RingState, reports: &Reports, node: &NodeId) -> 
     let loss = current(ring, reports, node).and_then(|report| report.warm_up_loss);
     let soaking = ring.transition_at(Step::Switched);
     ring.replication().rf == 1
-        && (loss.zip(soaking)).is_some_and(|(loss, of)| loss.session == of.session() && loss.purged)
+        && loss
+            .zip(soaking)
+            .is_some_and(|(loss, of)| loss.session == of.session() && loss.purged)
 }
 
 /// Checks that aborting `change` gives no replicas back to a node that is down or unresponsive, and no slots

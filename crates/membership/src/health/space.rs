@@ -107,7 +107,10 @@ impl Disks {
     pub fn of(ring: &RingState, reports: &Reports) -> Self {
         let mut disks = Self::default();
         for (node, report) in reports.nodes() {
-            if (ring.registered(node)).is_some_and(|one| one.incarnation == report.incarnation) {
+            if ring
+                .registered(node)
+                .is_some_and(|one| one.incarnation == report.incarnation)
+            {
                 let held = report.held.map(|held| held.bytes);
                 let room = report.room().filter(|_| report.linked);
                 disks.0.insert(node.clone(), Disk { held, room });
@@ -188,7 +191,9 @@ impl Disks {
             false => self.slot_sizes(&ring),
         };
         let found = match command {
-            RingCommand::CommitPlan { plan } => (ring.plans.get(plan))
+            RingCommand::CommitPlan { plan } => ring
+                .plans
+                .get(plan)
                 .filter(|plan| plan.base_layout_epoch == ring.layout_epoch)
                 .map(|plan| incoming(&ring, &sizes, &plan.holders, &plan.target)),
             RingCommand::Change { change, .. } | RingCommand::ChangeBySteps { change, .. }
@@ -398,7 +403,7 @@ fn finish_transition(ring: &mut RingState, sizes: &[u64]) -> Option<Incoming> {
         return None;
     }
     let is_pending = transition.step < Step::Copying || ring.capabilities().has_movers;
-    for (slot, new) in (transition.target.iter()).filter(|_| is_pending) {
+    for (slot, new) in transition.target.iter().filter(|_| is_pending) {
         for handle in without(new, ring.slots.list(*slot)) {
             add(
                 &mut incoming,
@@ -419,7 +424,10 @@ fn placed(ring: &RingState, sizes: &[u64], changes: &[&Change]) -> Option<Incomi
     let ids = (ring.next_change.0..).map(ChangeId);
     let numbered = Vec::from_iter(ids.zip(changes.iter().copied()));
     let fold = fold::fold_of(ring, numbered.iter().copied());
-    if (numbered.last()).is_some_and(|(id, _)| !fold.accepted.contains(id)) {
+    if numbered
+        .last()
+        .is_some_and(|(id, _)| !fold.accepted.contains(id))
+    {
         return None;
     }
     let target = fold.target(ring).ok()?;

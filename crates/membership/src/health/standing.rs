@@ -26,7 +26,9 @@ impl Reports {
 
     /// Whether a member has been unfit for so long that the others are balanced without it.
     pub(crate) fn is_set_aside(&self, node: &NodeId) -> bool {
-        (self.unfit_since.get(node)).is_some_and(|since_ms| self.has_lasted(*since_ms))
+        self.unfit_since
+            .get(node)
+            .is_some_and(|since_ms| self.has_lasted(*since_ms))
     }
 
     /// Whether work that suspends rebalancing has lasted long, or waits for a faulty member.

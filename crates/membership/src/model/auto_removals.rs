@@ -36,6 +36,8 @@ impl AutoRemoval {
 impl RingState {
     /// The automatic removals whose nodes have left and are not joining again, oldest first.
     pub(crate) fn completed_auto_removals(&self) -> impl Iterator<Item = &AutoRemoval> {
-        (self.auto_removals.iter()).filter(|one| !self.members.contains_key(&one.node))
+        self.auto_removals
+            .iter()
+            .filter(|one| !self.members.contains_key(&one.node))
     }
 }

@@ -208,8 +208,12 @@ impl SlotMap {
 
 fn balance_note(table: &SlotTable, candidates: &[Candidate]) -> Result<String, Rejection> {
     let balanced = place::assign(table, candidates)?;
-    let moves =
-        |slot: &Slot| (balanced.list(*slot).iter()).any(|one| !table.list(*slot).contains(one));
+    let moves = |slot: &Slot| {
+        balanced
+            .list(*slot)
+            .iter()
+            .any(|one| !table.list(*slot).contains(one))
+    };
     Ok(match table.slots().filter(moves).count() {
         0 => "the import moves nothing, and the map is balanced by weight".to_owned(),
         moved => format!(

@@ -355,7 +355,10 @@ fn pairs(
                 source: from.node.clone(),
                 gainer: to.node.clone(),
                 ranges: *ranges,
-                estimate: (moves.pair_bytes.get(&(*source, *gainer)).copied())
+                estimate: moves
+                    .pair_bytes
+                    .get(&(*source, *gainer))
+                    .copied()
                     .or_else(|| estimate.ranges(from.node, *ranges)),
                 crosses_zones: from.zone != to.zone,
             })

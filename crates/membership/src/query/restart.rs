@@ -60,7 +60,8 @@ pub fn assess_without(
         return assess_external(ring, requested);
     }
     let is_running = |node: &NodeId| {
-        (ring.members.get(node))
+        ring.members
+            .get(node)
             .is_some_and(|one| !reports.health(ring, one).has(Fault::NotConnected))
     };
     let up = up(ring, reports, now_ms);

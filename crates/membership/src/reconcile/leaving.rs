@@ -12,7 +12,8 @@ use crate::{
 };
 
 fn is_staying(ring: &RingState, reports: &Reports, handle: Handle) -> bool {
-    (ring.by_handle(handle)).is_some_and(|one| reports.health(ring, one).allows(Purpose::Staying))
+    ring.by_handle(handle)
+        .is_some_and(|one| reports.health(ring, one).allows(Purpose::Staying))
 }
 
 /// How the owner of a slot can give it up.

@@ -39,7 +39,7 @@ impl Reports {
         }
         if matches!(self.loads.activity, Activity::Waiting(_)) {
             // The round's remaining moves may have waited for this refill.
-            (self.loads.own_round).take_if(|_| !self.repairs.is_recent());
+            self.loads.own_round.take_if(|_| !self.repairs.is_recent());
             // Its figures would describe a ring that has changed.
             self.loads.plan = None;
         }
@@ -53,7 +53,7 @@ impl Reports {
         let loads = &mut self.loads;
         // A member's samples count from the end of their round. Until then it would look idle.
         loads.is_due &= unmeasured.is_empty();
-        let running = (unmeasured.iter()).find(|it| {
+        let running = unmeasured.iter().find(|it| {
             it.availability == Availability::Up && !ring.maintenance.contains_key(&it.node_id)
         });
         loads.unmeasured_since_ms = running.map(|_| loads.unmeasured_since_ms.unwrap_or(now_ms));
@@ -78,8 +78,9 @@ impl Reports {
         if ring.transition.is_some() {
             return Activity::Moving;
         }
-        let unmeasured =
-            (self.serving(ring)).find_map(|one| self.missing_figure(ring, one, now_ms));
+        let unmeasured = self
+            .serving(ring)
+            .find_map(|one| self.missing_figure(ring, one, now_ms));
         match (unmeasured, &loads.plan) {
             (Some(wait @ Wait::NoCapacity(_)), _) => Activity::Waiting(wait),
             (Some(wait), _) if loads.planner.rounds() >= WARM_UP_ROUNDS => Activity::Waiting(wait),

@@ -33,13 +33,16 @@ pub fn outages(ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<Outage> 
         return Vec::new();
     }
     let takeovers = failover::takeovers(ring, reports, &fleet);
-    let planned = (takeovers
+    let planned = takeovers
         .by_pair
         .values()
-        .chain(takeovers.by_promotion.values()))
-    .flatten();
+        .chain(takeovers.by_promotion.values())
+        .flatten();
     let mut recovers = vec![false; ring.slots.slot_count()];
-    let later = (takeovers.after_rollback.iter()).chain(&takeovers.awaiting_handover);
+    let later = takeovers
+        .after_rollback
+        .iter()
+        .chain(&takeovers.awaiting_handover);
     for slot in planned.chain(later) {
         recovers[slot.index()] = true;
     }

@@ -63,7 +63,8 @@ impl Reports {
         }
         self.spare_occupied_stores(now_ms);
         // A maintenance may end just before its node reports that it is back.
-        (self.spared).extend(ring.maintenance.keys().map(|node| (node.clone(), now_ms)));
+        self.spared
+            .extend(ring.maintenance.keys().map(|node| (node.clone(), now_ms)));
         self.spared
             .retain(|node, _| ring.members.contains_key(node));
         let removals = ring.changes.iter();
@@ -126,7 +127,9 @@ impl Reports {
     }
 
     pub(crate) fn has_tidied(&self, ring: &RingState, extent: Tidied) -> bool {
-        (self.tidy_at.as_ref()).is_some_and(|known| *known == self.tidy_inputs(ring, extent))
+        self.tidy_at
+            .as_ref()
+            .is_some_and(|known| *known == self.tidy_inputs(ring, extent))
     }
 
     pub(crate) fn note_tidied(&mut self, ring: &RingState, extent: Tidied) {

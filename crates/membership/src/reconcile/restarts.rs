@@ -15,7 +15,10 @@ use crate::{
 impl Reports {
     fn refresh_restarts(&mut self, ring: &RingState, now_ms: u64) {
         self.expect_reconnections(ring, now_ms);
-        let mut reports = (ring.members.keys()).filter_map(|node| current(ring, self, node));
+        let mut reports = ring
+            .members
+            .keys()
+            .filter_map(|node| current(ring, self, node));
         let is_returning = reports.any(|report| report.linked && !report.ready);
         self.restarts.stopped.clear();
         let outages = is_returning.then(|| outages(ring, self, now_ms));
@@ -30,7 +33,9 @@ impl Reports {
     /// Updates [`ready`](NodeReport::ready) and [`may_exit`](NodeReport::may_exit).
     pub(super) fn judge_restarts(&mut self, ring: &RingState, now_ms: u64) {
         self.refresh_restarts(ring, now_ms);
-        let undecided = (self.nodes.iter())
+        let undecided = self
+            .nodes
+            .iter()
             .filter(|(_, report)| report.linked && (!report.ready || report.stopping_ms.is_some()));
         let judge = |(node, report): (&NodeId, &NodeReport)| {
             let member = ring.members.get(node);

@@ -29,8 +29,10 @@ pub(crate) fn delay(
     if transition.step != Step::Verified || !ring.seals_at_switch() {
         return None;
     }
-    let mut absent =
-        (ring.members.values()).filter(|one| !reports.health(ring, one).allows(Purpose::Sealing));
+    let mut absent = ring
+        .members
+        .values()
+        .filter(|one| !reports.health(ring, one).allows(Purpose::Sealing));
     if let Some(member) = absent.find(|member| ring.moves_with(member.handle)) {
         return Some(format!("{} to be up for the switch", member.node_id));
     }

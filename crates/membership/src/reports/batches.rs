@@ -154,7 +154,9 @@ impl Batches {
 
     /// Whether the slot's replicas keep failing to seal the term of `owner`, although they seem able to.
     pub(crate) fn is_unsealed(&self, owner: &NodeId, slot: Slot) -> bool {
-        (self.timed_out.get(owner)).is_some_and(|one| one.unsealed.contains(&slot))
+        self.timed_out
+            .get(owner)
+            .is_some_and(|one| one.unsealed.contains(&slot))
     }
 
     pub(crate) fn has_timed_out(&self, owner: &NodeId) -> bool {

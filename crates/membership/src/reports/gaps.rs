@@ -57,7 +57,9 @@ pub(crate) struct RingGaps<'a> {
 
 impl<'a> RingGaps<'a> {
     pub(crate) fn new(ring: &'a RingState, reports: &'a Reports) -> Self {
-        let members = (ring.members.values())
+        let members = ring
+            .members
+            .values()
             .filter(|one| ring.refills_replicas() && ring.is_up(one.handle))
             .filter_map(|one| Some((one.handle, &current(ring, reports, &one.node_id)?.gaps)))
             .filter(|(_, gaps)| **gaps != Gaps::default())
@@ -67,7 +69,10 @@ impl<'a> RingGaps<'a> {
 
     /// The slots for which some member asks for a refill.
     pub(crate) fn requested(&self) -> BTreeSet<Slot> {
-        let all = (self.members.values()).flat_map(|one| one.wanted.union(&one.offered));
+        let all = self
+            .members
+            .values()
+            .flat_map(|one| one.wanted.union(&one.offered));
         // A report may be from before a recovery.
         let known = all.filter(|slot| slot.index() < self.ring.slots.slot_count());
         known.copied().collect()
@@ -170,7 +175,10 @@ impl<'a> RingGaps<'a> {
         let lacking = self.lacking().into_iter();
         let uncopied = lacking.filter(|((_, gap), _)| *gap == Gap::Uncopied);
         let has_keys = |slot: &Slot| {
-            (self.ring.sets(*slot).owner()).is_some_and(|one| !self.is_uncopied(one, *slot))
+            self.ring
+                .sets(*slot)
+                .owner()
+                .is_some_and(|one| !self.is_uncopied(one, *slot))
         };
         uncopied
             .flat_map(|(_, slots)| slots)

@@ -65,7 +65,7 @@ impl Reports {
         }
         (known.free_bytes, known.reserve_bytes) = (report.free_bytes, report.reserve_bytes);
         known.full = report.full;
-        known.full_since_ms = (report.full).then(|| known.full_since_ms.unwrap_or(now_ms));
+        known.full_since_ms = report.full.then(|| known.full_since_ms.unwrap_or(now_ms));
         known.stalled_since_ms = report.stalled_ms.map(|age| now_ms.saturating_sub(age));
         if report.stalled_ms.is_some() {
             self.last_stall_ms.insert(node.clone(), now_ms);

@@ -266,7 +266,10 @@ impl Reports {
             sizes: report.sizes.clone(),
         };
         self.loads.last_samples.insert(node.clone(), sample);
-        let has_begun = (self.loads.round_began_ms).is_some_and(|began_ms| began_ms <= now_ms);
+        let has_begun = self
+            .loads
+            .round_began_ms
+            .is_some_and(|began_ms| began_ms <= now_ms);
         let is_wanted = !report.unknown && has_begun && self.loads.measure == Measure::Requests;
         if let Some(handle) = ring.handle(node).filter(|_| is_wanted) {
             self.loads.planner.record(handle, &report.sample);

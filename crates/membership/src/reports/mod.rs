@@ -145,7 +145,9 @@ pub(crate) struct Exits {
 impl Exits {
     /// How long `node` has been stopping, or 0 if it is not.
     pub(crate) fn age_ms(&self, node: &NodeId, now_ms: u64) -> u64 {
-        (self.seen_ms.get(node)).map_or(0, |seen_ms| now_ms.saturating_sub(*seen_ms))
+        self.seen_ms
+            .get(node)
+            .map_or(0, |seen_ms| now_ms.saturating_sub(*seen_ms))
     }
 }
 

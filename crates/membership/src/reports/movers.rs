@@ -75,7 +75,8 @@ impl Movers {
     pub(crate) fn see(&mut self, ring: &RingState, now_ms: u64) {
         self.quiet_since_ms.get_or_insert(now_ms);
         self.unaudited_since_ms.get_or_insert(now_ms);
-        (self.called_ms).retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < MOVER_TIMEOUT_MS);
+        self.called_ms
+            .retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < MOVER_TIMEOUT_MS);
         let moves = ring.external.moves.active();
         let timed = moves.filter(|(_, one)| one.claim.is_some() || one.failure.is_some());
         let timer = |(id, one): (&MoveId, &Move)| {
@@ -83,7 +84,8 @@ impl Movers {
         };
         self.timers = timed.map(timer).collect();
         let moves = &ring.external.moves;
-        (self.progress).retain(|id, (task, _)| moves.get(id).is_some_and(|one| one.task == *task));
+        self.progress
+            .retain(|id, (task, _)| moves.get(id).is_some_and(|one| one.task == *task));
     }
 
     /// Notes a call of the mover with this name.

@@ -80,7 +80,9 @@ impl Pace {
 
     /// How long a batch's release may wait for requests, in ms.
     pub(crate) fn hold_ms(&self, batch: &HandoverBatch) -> u64 {
-        (self.of(&batch.owner).hold_ms).max(self.retries.hold_ms(batch))
+        self.of(&batch.owner)
+            .hold_ms
+            .max(self.retries.hold_ms(batch))
     }
 
     /// How long a batch may run before it is aborted, in ms.

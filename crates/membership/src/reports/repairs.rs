@@ -42,7 +42,8 @@ impl Repairs {
             self.delays = self.delays.saturating_add(was_prepared.into());
             self.refilled.clear();
             for slot in refill.target.keys() {
-                (self.refilled).extend(ring.sets(*slot).gainers().map(|one| (one, *slot)));
+                self.refilled
+                    .extend(ring.sets(*slot).gainers().map(|one| (one, *slot)));
             }
         }
         self.fresh_until_ms = now_ms + FRESH_MS;

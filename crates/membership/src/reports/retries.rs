@@ -26,7 +26,9 @@ pub(super) fn next_hold_ms(hold_ms: u64, paused_ms: u64, grace_ms: u64) -> u64 {
     } else {
         hold_ms
     };
-    (doubled_ms.max(grace_ms.saturating_add(FIRST_HOLD_MS))).min(MAX_HOLD_MS)
+    doubled_ms
+        .max(grace_ms.saturating_add(FIRST_HOLD_MS))
+        .min(MAX_HOLD_MS)
 }
 
 #[derive(Clone, Debug, Default)]
@@ -131,7 +133,10 @@ impl Retries {
     pub(super) fn unanswered(&mut self, batch: &HandoverBatch, paused_ms: u64, now_ms: u64) {
         self.split(batch);
         if let [slot] = batch.slots[..] {
-            (self.0.entry(slot).or_default()).note_busy(paused_ms, 0, now_ms);
+            self.0
+                .entry(slot)
+                .or_default()
+                .note_busy(paused_ms, 0, now_ms);
         }
     }
 }

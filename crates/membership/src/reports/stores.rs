@@ -46,7 +46,9 @@ impl StoreSizes {
     /// Records an estimate, unless another mover has a current one by a newer map.
     pub fn take(&mut self, ring: &RingState, node: &NodeId, size: &StoreSize, now_ms: u64) {
         self.nodes.retain(|node, _| ring.registered(node).is_some());
-        let is_outdated = (self.current(node, now_ms)).is_some_and(|it| it.epoch > size.epoch);
+        let is_outdated = self
+            .current(node, now_ms)
+            .is_some_and(|it| it.epoch > size.epoch);
         if is_outdated || size.epoch > ring.epoch || ring.registered(node).is_none() {
             return;
         }

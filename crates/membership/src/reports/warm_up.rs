@@ -46,7 +46,10 @@ impl Attempts {
         if self.began.is_some_and(|(id, _)| !is_open(id)) {
             *self = Self::default();
         }
-        let copying = (ring.transition.as_ref()).filter(|one| one.step >= Step::Copying);
+        let copying = ring
+            .transition
+            .as_ref()
+            .filter(|one| one.step >= Step::Copying);
         let first = copying.and_then(|one| one.changes.first());
         self.began = self.began.or(first.map(|id| (*id, now_ms)));
     }

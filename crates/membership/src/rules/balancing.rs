@@ -132,7 +132,8 @@ impl RingState {
 
     /// The running transition, if it is the balancer's on a plain cache or an external ring.
     pub(crate) fn cache_round(&self) -> Option<&TransitionState> {
-        (self.transition.as_ref())
+        self.transition
+            .as_ref()
             .filter(|one| one.balances && !self.capabilities().switches_by_batch)
     }
 
@@ -205,7 +206,9 @@ fn weighted_by_count(
     for owner in table.slots().filter_map(|slot| table.list(slot).first()) {
         *counts.entry(*owner).or_default() += 1;
     }
-    let ring_weight: u128 = (ring.candidates().iter())
+    let ring_weight: u128 = ring
+        .candidates()
+        .iter()
         .map(|one| u128::from(one.weight.get()))
         .sum();
     let wanted = Vec::from_iter(candidates.iter().map(|one| {

@@ -43,7 +43,10 @@ impl RingState {
     /// Whether this ring's recovery left no entry valid, and some member keeps its entries in another process. Its agent
     /// cannot repair those.
     pub(crate) fn empties_servers(&self) -> bool {
-        let has_service = |node| (self.registered(node)).is_some_and(|one| one.service.is_some());
+        let has_service = |node| {
+            self.registered(node)
+                .is_some_and(|one| one.service.is_some())
+        };
         self.capabilities().may_drop_entries
             && self.kept_generation.is_zero()
             && self.members.keys().any(has_service)
@@ -60,7 +63,10 @@ pub(crate) fn aborted_if_unreadable(
     ring: &RingState,
     transition: &TransitionState,
 ) -> Vec<ChangeId> {
-    let records = (transition.changes.iter()).filter_map(|id| Some((*id, ring.changes.get(id)?)));
+    let records = transition
+        .changes
+        .iter()
+        .filter_map(|id| Some((*id, ring.changes.get(id)?)));
     // A removal restores availability, and may need the changes that run with it.
     let removes = records.clone().any(|(_, one)| one.removal().is_some());
     if removes || !ring.capabilities().may_drop_entries {

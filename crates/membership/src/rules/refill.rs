@@ -59,7 +59,9 @@ impl RingState {
     /// Whether some replica of `node` waits for a refill, or is in one.
     pub(crate) fn is_unfilled(&self, node: &NodeId) -> bool {
         self.refills.waiting.contains_key(node)
-            || (self.running_refill()).is_some_and(|one| one.refilling.contains(node))
+            || self
+                .running_refill()
+                .is_some_and(|one| one.refilling.contains(node))
     }
 
     /// Whether the last refill of `node` recently ran out of time.
@@ -70,7 +72,10 @@ impl RingState {
 
     /// The slots that the running refill copies to `member`.
     pub(crate) fn refilling_slots(&self, member: Handle) -> impl Iterator<Item = Slot> {
-        let slots = (self.running_refill().into_iter()).flat_map(|one| one.target.keys().copied());
+        let slots = self
+            .running_refill()
+            .into_iter()
+            .flat_map(|one| one.target.keys().copied());
         slots.filter(move |slot| self.sets(*slot).gainers().any(|one| one == member))
     }
 
@@ -78,7 +83,8 @@ impl RingState {
     pub(crate) fn awaits_refill(&self, member: Handle, slot: Slot) -> bool {
         let waiting = &self.refills.waiting;
         !waiting.is_empty()
-            && (self.by_handle(member))
+            && self
+                .by_handle(member)
                 .and_then(|one| waiting.get(&one.node_id))
                 .is_some_and(|slots| slots.contains(&slot))
     }

@@ -54,7 +54,10 @@ impl RingState {
     /// Reverses the moves to `failed` owners. If the source is down too, only the new owner can have the entries.
     fn return_slots(&mut self, transition: &mut TransitionState, failed: &[NodeId]) {
         let failed = BTreeSet::from_iter(failed.iter().filter_map(|node| self.handle(node)));
-        let up = (self.members.values()).filter(|one| !self.is_down(&one.node_id));
+        let up = self
+            .members
+            .values()
+            .filter(|one| !self.is_down(&one.node_id));
         let up: BTreeSet<Handle> = up.map(|one| one.handle).collect();
         for (slot, new) in &mut transition.target {
             let source = self.slots.list(*slot)[0];
@@ -111,7 +114,10 @@ impl RingState {
             let is_member = self.members.contains_key(node);
             is_member.then_some(node).or(former.get(at))
         });
-        let active = (self.members.values()).filter(|one| one.state != MemberState::Draining);
+        let active = self
+            .members
+            .values()
+            .filter(|one| one.state != MemberState::Draining);
         let mut unnumbered = BTreeSet::from_iter(active.map(|one| &one.node_id));
         let all = numbered.chain(&former).chain(self.members.keys());
         self.buckets = all

@@ -208,7 +208,9 @@ fn an_outgoing_replica_takes_over_and_only_from_the_joint_step_on_needs_a_rollba
         world.silent.clear();
         world.link(&id("a")).unwrap();
         world.run_until("the changes", |world| {
-            (changes.iter()).all(|id| world.ring_state().changes[id].phase == ChangePhase::Done)
+            changes
+                .iter()
+                .all(|id| world.ring_state().changes[id].phase == ChangePhase::Done)
         });
     }
 }
@@ -244,7 +246,9 @@ fn a_failover_completes_although_its_tails_take_longer_than_its_first_timeout() 
         }
         let now_ms = world.now_ms;
         run(&mut world, 250, |_, report| {
-            (report.succeeded).retain(|batch, _| now_ms >= started_ms[batch] + TAILS_MS);
+            report
+                .succeeded
+                .retain(|batch, _| now_ms >= started_ms[batch] + TAILS_MS);
         });
     }
     assert!(!world.owns(&id("a")));

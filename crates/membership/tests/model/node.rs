@@ -423,7 +423,8 @@ impl Node {
             return opened;
         };
         let is_dead = |one: &Handle| {
-            (ring.by_handle(*one)).is_some_and(|member| ring.is_force_removed(&member.node_id))
+            ring.by_handle(*one)
+                .is_some_and(|member| ring.is_force_removed(&member.node_id))
         };
         refills.retain(|slot| {
             let sets = ring.sets(*slot);
@@ -444,7 +445,9 @@ impl Node {
 
     /// Whether this directory replaced a lost one, and has yet to fetch the slot.
     pub fn awaits_refill(&self, slot: Slot) -> bool {
-        (self.refills.as_ref()).is_none_or(|refills| refills.contains(&slot))
+        self.refills
+            .as_ref()
+            .is_none_or(|refills| refills.contains(&slot))
     }
 
     pub fn judges_by(&self, ring: &RingState, shown: &EpochView, own: Option<Handle>) -> NodeView {

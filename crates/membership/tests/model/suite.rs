@@ -458,7 +458,9 @@ impl World {
         if known.is_some_and(|known| known.incarnation == letter.incarnation) {
             self.reports.take(&letter.node, letter.report, self.now_ms);
             if let Some(ring) = self.state.rings.get(&self.ring) {
-                (self.suite.traffic).deliver(&mut self.reports, ring, &letter.node, self.now_ms);
+                self.suite
+                    .traffic
+                    .deliver(&mut self.reports, ring, &letter.node, self.now_ms);
             }
         }
     }

@@ -105,7 +105,7 @@ fn take_sizes(context: &Context, name: &RingName, sizes: &[v1::StoreSize]) -> Re
                 room_bytes: one.room_bytes,
             };
             let node = convert::node_id("node", &one.node)?;
-            (context.streams).with_reports(name, |reports| {
+            context.streams.with_reports(name, |reports| {
                 reports.movers.sizes.take(ring, &node, &size, now_ms)
             });
         }

@@ -257,7 +257,7 @@ fn extend(state: &State, ring: &RingState, mut decision: Decision) -> Decision {
             }
             Event::MemberRemoved { node } | Event::NodeForgotten { node } => {
                 if ring.external.deletions(node).next().is_some() {
-                    (decision.notes).push(format!(
+                    decision.notes.push(format!(
                         "{node} may still have copies of slots, which no task will delete"
                     ));
                 }

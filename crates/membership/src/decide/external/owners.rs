@@ -81,7 +81,9 @@ fn set_owners(ring: &RingState, owners: Vec<(Slot, Handle)>) -> impl Iterator<It
             by_owner.entry(owner).or_default().push(slot);
         }
     }
-    (by_owner.into_iter()).map(|(owner, slots)| ExternalEvent::OwnerSet(owner, slots).into())
+    by_owner
+        .into_iter()
+        .map(|(owner, slots)| ExternalEvent::OwnerSet(owner, slots).into())
 }
 
 pub(super) fn open_handover(

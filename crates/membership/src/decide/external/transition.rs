@@ -71,7 +71,9 @@ pub(super) fn detour(
 ) -> Result<Vec<Event>, Rejection> {
     let (target, rules) = (&ring.running(id)?.target, GoalRules::of(ring));
     let is_valid = |SlotChange { slot, to }: &SlotChange| {
-        (target.get(slot)).is_some_and(|planned| rules.allow(*slot, planned, to))
+        target
+            .get(slot)
+            .is_some_and(|planned| rules.allow(*slot, planned, to))
     };
     if ring.external.stopping.is_some() || !goals.iter().all(is_valid) {
         return Err(Rejection::StaleTarget);

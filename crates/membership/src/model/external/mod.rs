@@ -293,7 +293,9 @@ impl Move {
     /// Whether the move includes any of `slots`.
     #[must_use]
     pub fn overlaps(&self, slots: &[Slot]) -> bool {
-        (slots.iter()).any(|slot| self.slots.binary_search(slot).is_ok())
+        slots
+            .iter()
+            .any(|slot| self.slots.binary_search(slot).is_ok())
     }
 }
 

@@ -33,7 +33,8 @@ impl RingState {
     /// How many slots have `node` first in their old replica set. O(slots).
     #[must_use]
     pub fn owned_count(&self, node: &NodeId) -> u32 {
-        (self.handle(node)).map_or(0, |own| self.owned_by(own).count() as u32)
+        self.handle(node)
+            .map_or(0, |own| self.owned_by(own).count() as u32)
     }
 
     /// The replication settings of the old and the new replica sets.
@@ -110,7 +111,9 @@ impl RingState {
 
     /// Whether the member is up, and can be counted on to hold the writes that it acknowledged.
     pub(crate) fn is_intact(&self, handle: Handle) -> bool {
-        let registered = (self.by_handle(handle)).and_then(|one| self.registered(&one.node_id));
+        let registered = self
+            .by_handle(handle)
+            .and_then(|one| self.registered(&one.node_id));
         self.is_up(handle) && registered.is_none_or(|one| !one.rebuilding)
     }
 

@@ -131,8 +131,9 @@ pub(crate) fn overdue<'a>(
         spared_ms.is_none_or(|at_ms| now_ms.saturating_sub(*at_ms) >= SPARE_MS)
     });
     // A new leader does not know yet whose store is only loading.
-    let is_new_leader =
-        (reports.leader_since_ms).is_none_or(|since_ms| now_ms.saturating_sub(since_ms) < DOWN_MS);
+    let is_new_leader = reports
+        .leader_since_ms
+        .is_none_or(|since_ms| now_ms.saturating_sub(since_ms) < DOWN_MS);
     let awaits_agents = reports.recovers_cache && is_new_leader;
     let missed = missed.filter(|member| !awaits_agents || reports.node(&member.node_id).is_some());
     let overdue = missed.filter_map(|member| {

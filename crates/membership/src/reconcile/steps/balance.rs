@@ -131,7 +131,9 @@ pub(super) fn give_way(ring: &RingState, reports: &Reports, now_ms: u64) -> Opti
         .transition
         .as_ref()
         .filter(|one| one.balances && ring.capabilities().switches_by_batch)?;
-    let must_wait = (reports.wait(ring, now_ms)).is_some_and(|wait| wait != Wait::Paused);
+    let must_wait = reports
+        .wait(ring, now_ms)
+        .is_some_and(|wait| wait != Wait::Paused);
     let loses_receiver = || {
         let members = ring.members.values();
         let mut away =

@@ -14,13 +14,18 @@ pub(super) fn queued(ring: &RingState) -> Vec<ChangeId> {
     if !ring.capabilities().recovers_lost_servers {
         return Vec::new();
     }
-    let is_down =
-        |handle: &Handle| (ring.by_handle(*handle)).is_none_or(|one| ring.is_down(&one.node_id));
+    let is_down = |handle: &Handle| {
+        ring.by_handle(*handle)
+            .is_none_or(|one| ring.is_down(&one.node_id))
+    };
     let is_stranded = |dead: Handle| {
         let mut lists = ring.slots.slots().map(|slot| ring.slots.list(slot));
         lists.any(|list| list.contains(&dead) && list.iter().all(is_down))
     };
-    let queued = (ring.changes.iter()).filter(|(_, record)| record.phase == ChangePhase::Queued);
+    let queued = ring
+        .changes
+        .iter()
+        .filter(|(_, record)| record.phase == ChangePhase::Queued);
     queued
         .filter_map(|(id, record)| Some((*id, ring.handle(record.removal()?.0)?)))
         .filter_map(|(id, dead)| is_stranded(dead).then_some(id))

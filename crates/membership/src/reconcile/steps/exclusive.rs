@@ -92,7 +92,7 @@ pub(super) fn finish(
             let caught_up = progress(ring, reports, &running.successor, running);
             let took_ms = caught_up.map_or(0, |one| one.took_ms);
             let stopping_ms = reports.exits.age_ms(&running.owner, now_ms);
-            (reports.pace).succeeded(
+            reports.pace.succeeded(
                 running,
                 took_ms,
                 state.rules().hands_over_at_exit,
@@ -110,7 +110,9 @@ pub(super) fn finish(
             if busy.is_empty() && (failed || is_released) {
                 reports.pace.failed(running, !failed, now_ms);
             } else {
-                (reports.pace).unreleased(running, &busy, grace_ms, age_ms, now_ms);
+                reports
+                    .pace
+                    .unreleased(running, &busy, grace_ms, age_ms, now_ms);
                 if reports.exits.seen_ms.contains_key(&running.owner) {
                     reports.pace.retries.hurry(&busy, now_ms);
                 }
@@ -145,7 +147,9 @@ pub(super) fn reassign(state: &State, ring: &RingState, reports: &Reports) -> Op
         to: List::from_slice(table.list(slot)),
     });
     let lists = lists.collect();
-    let report = (ring.by_handle(dead)).and_then(|member| reports.node(&member.node_id));
+    let report = ring
+        .by_handle(dead)
+        .and_then(|member| reports.node(&member.node_id));
     let is_stateless =
         state.rules().hands_over_at_exit && report.is_some_and(|one| one.service.is_stateless);
     Some(RingCommand::Reassign {

@@ -43,7 +43,10 @@ pub(super) fn next_step(
     if exits.is_empty() || ring.paused.is_some() {
         return None;
     }
-    (reports.exits.avoided).retain(|_, until_ms| now_ms < *until_ms);
+    reports
+        .exits
+        .avoided
+        .retain(|_, until_ms| now_ms < *until_ms);
     let stays = |one: &&Member| {
         one.state != MemberState::Draining && exits.iter().all(|(_, it)| it.handle != one.handle)
     };
@@ -51,12 +54,17 @@ pub(super) fn next_step(
         !reports.exits.avoided.contains_key(&one.node_id)
             && reports.health(ring, one).can_take_slots_now()
     };
-    let (fit, unfit): (Vec<&Member>, Vec<&Member>) =
-        (ring.members.values().filter(stays)).partition(|one| is_fit(one));
+    let (fit, unfit): (Vec<&Member>, Vec<&Member>) = ring
+        .members
+        .values()
+        .filter(stays)
+        .partition(|one| is_fit(one));
     let is_heir = |one: &&Member| one.state == MemberState::Active && may_inherit(ring, one.handle);
     // A member whose hold-down was ended early may fail again, so it is the last resort.
-    let (damped, steady): (Vec<&Member>, Vec<&Member>) =
-        (fit.into_iter().filter(is_heir)).partition(|one| reports.is_damped(&one.node_id));
+    let (damped, steady): (Vec<&Member>, Vec<&Member>) = fit
+        .into_iter()
+        .filter(is_heir)
+        .partition(|one| reports.is_damped(&one.node_id));
     let skips_damped = !damped.is_empty() && !steady.is_empty();
     let heirs = if steady.is_empty() { damped } else { steady };
     let heirs = Vec::from_iter(heirs.into_iter().map(Candidate::from));
@@ -84,7 +92,9 @@ pub(super) fn next_step(
         .any(|(phase, _)| **phase == ChangePhase::Queued);
     // A source that has stopped keeps the transition from reaching its batches.
     let is_stuck = !blockers.is_empty()
-        || (exits.iter()).any(|(_, one)| !can_move(one) && is_source(ring, transition, one.handle));
+        || exits
+            .iter()
+            .any(|(_, one)| !can_move(one) && is_source(ring, transition, one.handle));
     let is_soaking = soak_left_ms(ring, transition, state.ring_time_ms) > 0;
     let may_stop = transition.step < Step::Switched || ring.has_switched_slots();
     if !(waits || (is_stuck && !is_soaking)) || !(is_soaking || may_stop) {
@@ -101,14 +111,19 @@ pub(super) fn next_step(
         return Some(RingCommand::Settle);
     }
     // A failing hook shows only while a transition calls it.
-    let avoided = (blockers.iter()).map(|one| (one.node_id.clone(), now_ms + AVOID_MS));
+    let avoided = blockers
+        .iter()
+        .map(|one| (one.node_id.clone(), now_ms + AVOID_MS));
     reports.exits.avoided.extend(Vec::from_iter(avoided));
     let transition = transition.id;
     Some(RingCommand::Requeue { transition })
 }
 
 fn is_source(ring: &RingState, transition: &TransitionState, member: Handle) -> bool {
-    (transition.target.keys()).any(|slot| ring.slots.list(*slot) == [member])
+    transition
+        .target
+        .keys()
+        .any(|slot| ring.slots.list(*slot) == [member])
 }
 
 fn evacuate(ring: &RingState, changes: Vec<ChangeId>, heirs: &[Candidate]) -> Option<RingCommand> {
@@ -119,7 +134,10 @@ fn evacuate(ring: &RingState, changes: Vec<ChangeId>, heirs: &[Candidate]) -> Op
     let leavers = Vec::from_iter(fold.leavers.iter().filter_map(|node| ring.handle(node)));
     let placed = balancing::assign(ring, &ring.slots, heirs, &place::Rules::default());
     let table = placed.ok()?.table;
-    let owned = (ring.slots.slots()).filter(|slot| leavers.contains(&ring.slots.list(*slot)[0]));
+    let owned = ring
+        .slots
+        .slots()
+        .filter(|slot| leavers.contains(&ring.slots.list(*slot)[0]));
     let target = owned.map(|slot| SlotChange {
         slot,
         to: List::from_slice(table.list(slot)),

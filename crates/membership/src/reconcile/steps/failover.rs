@@ -54,7 +54,10 @@ pub(super) fn next_step(
         let (Some(owner), Some(successor)) = (ring.by_handle(owner), ring.by_handle(handle)) else {
             continue;
         };
-        if (reports.batches).is_deferred(&owner.node_id, &successor.node_id) {
+        if reports
+            .batches
+            .is_deferred(&owner.node_id, &successor.node_id)
+        {
             continue;
         }
         if restricted {
@@ -104,7 +107,8 @@ pub(super) fn next_step(
 
 /// Gives the switched slots of a cache's failed owners to one of their other new replicas.
 pub(super) fn promote(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
-    (ring.transition_at(Step::Switched)).filter(|_| !ring.capabilities().seals_handovers)?;
+    ring.transition_at(Step::Switched)
+        .filter(|_| !ring.capabilities().seals_handovers)?;
     let fleet = Fleet::of(ring, reports, now_ms);
     let (successor, mut slots) = takeovers(ring, reports, &fleet).by_promotion.pop_first()?;
     slots.truncate(MAX_FAILOVER);
@@ -172,7 +176,10 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
                 continue;
             }
             // The old owner no longer serves, so its failure changes nothing.
-            if (fleet.next_cache_owner(sets)).is_some_and(|one| !one.has_failed()) {
+            if fleet
+                .next_cache_owner(sets)
+                .is_some_and(|one| !one.has_failed())
+            {
                 continue;
             }
         }
@@ -202,7 +209,9 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
             continue;
         }
         let is_deferred = |one: &Replica<'_>| {
-            (reports.batches).is_deferred(&owner.member.node_id, &one.member.node_id)
+            reports
+                .batches
+                .is_deferred(&owner.member.node_id, &one.member.node_id)
         };
         let able = |one: &&Replica<'_>| one.can_take_over(slot);
         let from = owner.member.handle;

@@ -19,11 +19,15 @@ pub(super) fn check(
     if !ring.capabilities().checks_foreign_keys || !state.rules().rechecks_foreign_keys {
         return ControlFlow::Continue(());
     }
-    let is_new_leader =
-        (reports.leader_since_ms).is_none_or(|since_ms| now_ms.saturating_sub(since_ms) < DOWN_MS);
+    let is_new_leader = reports
+        .leader_since_ms
+        .is_none_or(|since_ms| now_ms.saturating_sub(since_ms) < DOWN_MS);
     for &change in starting {
         // A change that has started before has done its deletions.
-        let record = (ring.changes.get(&change)).filter(|one| one.transition.is_none());
+        let record = ring
+            .changes
+            .get(&change)
+            .filter(|one| one.transition.is_none());
         let Some(node) = record.and_then(ChangeRecord::unconfirmed_joiner) else {
             continue;
         };
@@ -31,7 +35,9 @@ pub(super) fn check(
             return ControlFlow::Break(Some(RingCommand::RefuseJoin { change, keys }));
         }
         // Only a store that clients reach directly can hold other keys.
-        let has_service = (ring.registered(node)).is_some_and(|one| one.service.is_some());
+        let has_service = ring
+            .registered(node)
+            .is_some_and(|one| one.service.is_some());
         if has_service && is_new_leader && reports.node(node).is_none() {
             return ControlFlow::Break(None);
         }

@@ -293,7 +293,10 @@ pub fn tick_due(state: &State, since_ms: u64) -> Option<Command> {
         let cold = ring.refills.cold.values();
         let cold = cold.map(|one| one.until_ms.saturating_sub(state.ring_time_ms));
         let step = ring.step_timer_ms(state.ring_time_ms);
-        let removals = (ring.auto_removals.iter()).map(|one| one.left_ms(state.ring_time_ms));
+        let removals = ring
+            .auto_removals
+            .iter()
+            .map(|one| one.left_ms(state.ring_time_ms));
         let timers = grace
             .chain(maintenance)
             .chain(removals)

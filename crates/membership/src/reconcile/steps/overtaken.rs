@@ -36,7 +36,10 @@ pub(super) fn requeue(
     }
     for (id, change) in queued(ring) {
         // Each change restarts one transition at most, in case the next one leaves it in the queue again.
-        let is_spent = (reports.overtaking.get(&id)).is_some_and(|it| *it != Some(transition.id));
+        let is_spent = reports
+            .overtaking
+            .get(&id)
+            .is_some_and(|it| *it != Some(transition.id));
         if is_spent || !is_worth_restarting(ring, transition, reports, change) {
             continue;
         }
@@ -52,7 +55,10 @@ pub(super) fn requeue(
 }
 
 fn queued(ring: &RingState) -> impl Iterator<Item = (ChangeId, &Change)> {
-    let queued = (ring.changes.iter()).filter(|(_, one)| one.phase == ChangePhase::Queued);
+    let queued = ring
+        .changes
+        .iter()
+        .filter(|(_, one)| one.phase == ChangePhase::Queued);
     queued.map(|(id, one)| (*id, &one.change))
 }
 

@@ -22,7 +22,10 @@ const MAX_INTERRUPTIONS: u8 = 3;
 /// The work that goes before failovers and other transitions.
 pub(super) fn urgent(state: &State, ring: &RingState, reports: &Reports) -> Option<RingCommand> {
     if !ring.refills.is_supported && ring.running_refill().is_none() {
-        let mut members = (ring.members.keys()).filter_map(|node| current(ring, reports, node));
+        let mut members = ring
+            .members
+            .keys()
+            .filter_map(|node| current(ring, reports, node));
         let enables = state.wants_losses(ring) && members.any(|one| one.loss.is_some());
         return enables.then_some(RingCommand::Refill(RefillCommand::Enable));
     }
@@ -77,7 +80,9 @@ fn close_gaps(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
     for slot in gaps.requested() {
         let readers = gaps.readers(slot);
         if readers.first().copied() == ring.sets(slot).owner()
-            && (readers.iter()).all(|one| ring.by_handle(*one).is_some_and(is_ready))
+            && readers
+                .iter()
+                .all(|one| ring.by_handle(*one).is_some_and(is_ready))
         {
             for member in gaps.targets(slot) {
                 targets.entry(member).or_default().push(slot);

@@ -64,7 +64,9 @@ pub(super) fn before_transition(ring: &RingState, reports: &Reports) -> Option<R
     if reports.repairs.delays() >= MAX_DELAYS || !refill::may_interrupt(ring, true) {
         return None;
     }
-    let owners = (target.iter()).filter_map(|(slot, new)| Some((*slot, *new.first()?)));
+    let owners = target
+        .iter()
+        .filter_map(|(slot, new)| Some((*slot, *new.first()?)));
     refill::start_for(ring, lacking(ring, reports, owners))
 }
 
@@ -122,7 +124,10 @@ pub(super) fn leave(
     if refill::may_interrupt(ring, true) {
         return refill::start_for(ring, waiting);
     }
-    let switched = (ring.transition.as_ref()).filter(|one| one.step >= Step::Switched);
+    let switched = ring
+        .transition
+        .as_ref()
+        .filter(|one| one.step >= Step::Switched);
     match switched {
         Some(one) if reports.repairs.blocked_ms(now_ms) < MAX_BLOCKED_MS => {
             (soak_left_ms(ring, one, state.ring_time_ms) > 0).then_some(RingCommand::Settle)

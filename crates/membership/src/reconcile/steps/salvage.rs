@@ -22,7 +22,10 @@ pub(super) fn is_needed(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
     let Some(transition) = salvage::transition(ring).filter(|_| reports.recovers_cache) else {
         return false;
     };
-    let served = (transition.target.iter()).filter(|(_, new)| !has_failed(fleet, new[0]));
+    let served = transition
+        .target
+        .iter()
+        .filter(|(_, new)| !has_failed(fleet, new[0]));
     let sources = BTreeSet::from_iter(served.map(|(slot, _)| ring.slots.list(*slot)[0]));
     let mut sources = sources.into_iter().filter_map(|handle| fleet.get(handle));
     sources.any(|source| {
@@ -44,7 +47,10 @@ pub(super) fn command(
         let report = current(ring, reports, node).filter(|report| report.adopted >= *epoch)?;
         Some(report.evidence(node, transition.session()))
     });
-    let failed = (ring.members.values()).filter(|one| has_failed(fleet, one.handle));
+    let failed = ring
+        .members
+        .values()
+        .filter(|one| has_failed(fleet, one.handle));
     Some(RingCommand::Salvage {
         transition: transition.id,
         failed: failed.map(|one| one.node_id.clone()).collect(),

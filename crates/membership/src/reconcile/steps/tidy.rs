@@ -78,7 +78,11 @@ pub(super) fn owners_by_count(
     let takers: BTreeSet<Handle> = takers.map(|member| member.handle).collect();
     // Balance is not worth the misses on a replica that lacks keys.
     let mut kept = RingGaps::new(ring, reports).uncopied_from_owner();
-    kept.retain(|slot| (ring.sets(*slot).owner()).is_some_and(|one| takers.contains(&one)));
+    kept.retain(|slot| {
+        ring.sets(*slot)
+            .owner()
+            .is_some_and(|one| takers.contains(&one))
+    });
     let pinned = BTreeSet::from_iter(ring.rules().owners.iter().map(|pin| pin.slot));
     let fixed = BTreeSet::from_iter(kept.difference(&pinned).chain(fixed).copied());
     let preferred = &mut reports.preferred_owners;
@@ -156,7 +160,8 @@ pub(super) fn round(
     now_ms: u64,
 ) -> Vec<HandOver> {
     handovers.retain(|(_, successor)| {
-        (ring.by_handle(*successor)).is_some_and(|one| !reports.is_damped(&one.node_id))
+        ring.by_handle(*successor)
+            .is_some_and(|one| !reports.is_damped(&one.node_id))
     });
     batch::round(ring, reports, handovers, now_ms)
 }

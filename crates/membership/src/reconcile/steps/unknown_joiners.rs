@@ -65,8 +65,11 @@ pub(super) fn requeue(
         let transition = transition.id;
         return Some(RingCommand::Requeue { transition });
     }
-    let is_join =
-        |id: &&ChangeId| (ring.changes.get(id)).is_some_and(|it| it.change.joiner().is_some());
+    let is_join = |id: &&ChangeId| {
+        ring.changes
+            .get(id)
+            .is_some_and(|it| it.change.joiner().is_some())
+    };
     let change = *transition.changes.iter().find(is_join)?;
     Some(RingCommand::Abort { change })
 }

@@ -30,7 +30,9 @@ pub(super) fn losses<'a>(
     ring: &'a RingState,
     reports: &'a Reports,
 ) -> impl Iterator<Item = WarmUpLoss> + 'a {
-    (ring.members.keys()).filter_map(move |node| current(ring, reports, node)?.warm_up_loss)
+    ring.members
+        .keys()
+        .filter_map(move |node| current(ring, reports, node)?.warm_up_loss)
 }
 
 pub(super) fn applies(ring: &RingState, reports: &Reports) -> bool {
@@ -238,7 +240,9 @@ fn count(
             continue;
         };
         let is_purged = loss(ring, transition, reports, &node).is_some_and(|it| it.purged);
-        let has_hits = (report.hits.zip(required))
+        let has_hits = report
+            .hits
+            .zip(required)
             .is_some_and(|((of, hits), required)| of == session && hits >= required);
         let alive = sources
             .iter()

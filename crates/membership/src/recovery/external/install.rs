@@ -93,8 +93,10 @@ fn drop_work(ring: &mut RingState) {
 fn register(ring: &mut RingState, surveys: &Surveys<'_>) -> Result<(), Rejection> {
     let addresses: BTreeSet<_> = surveys.by_node.values().map(|one| &one.address).collect();
     ring.roster.retain(|node, entry| {
-        let is_taken =
-            (entry.registered.as_ref()).is_some_and(|one| addresses.contains(&one.endpoint));
+        let is_taken = entry
+            .registered
+            .as_ref()
+            .is_some_and(|one| addresses.contains(&one.endpoint));
         surveys.by_node.contains_key(node) || !(is_taken || surveys.absent.contains(node))
     });
     for (&node, survey) in &surveys.by_node {
@@ -119,7 +121,9 @@ fn register(ring: &mut RingState, surveys: &Surveys<'_>) -> Result<(), Rejection
             birth: Birth(incarnation.0.into()),
             endpoint: survey.address.clone(),
             zone: survey.zone.clone().ok_or_else(unknown)?,
-            weight: (survey.weight).unwrap_or(Weight::new(DEFAULT_WEIGHT).expect("in range")),
+            weight: survey
+                .weight
+                .unwrap_or(Weight::new(DEFAULT_WEIGHT).expect("in range")),
         };
         ring.register(node, &Registered::new(&registration, incarnation));
     }

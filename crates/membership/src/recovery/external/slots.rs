@@ -153,8 +153,9 @@ fn is_unswitched(fence: &Record, records: &Records<'_>, set: &[&NodeId], is_whol
 /// The newest complete copy, else an incomplete one, else the servers' choice, whose store may have rows that it
 /// has no record of.
 fn salvage<'a>(surveys: &Surveys<'a>, slot: Slot) -> Placed<'a> {
-    let copies =
-        (surveys.by_slot[slot.index()].iter()).filter(|(_, one)| one.state != SlotState::Absent);
+    let copies = surveys.by_slot[slot.index()]
+        .iter()
+        .filter(|(_, one)| one.state != SlotState::Absent);
     let best = copies.max_by_key(|(_, one)| (one.state > SlotState::Staged, one.activated()));
     let (node, loss) = match best {
         Some((node, one)) if one.state == SlotState::Staged => (Some(*node), Loss::IncompleteCopy),
@@ -178,7 +179,9 @@ fn salvage<'a>(surveys: &Surveys<'a>, slot: Slot) -> Placed<'a> {
 fn spread_empty<'a>(surveys: &Surveys<'a>, placed: &mut [Placed<'a>]) {
     let mut ranks = BTreeMap::new();
     for (&node, survey) in &surveys.by_node {
-        let weight = (survey.weight).or_else(|| Some(surveys.known.registered(node)?.weight));
+        let weight = survey
+            .weight
+            .or_else(|| Some(surveys.known.registered(node)?.weight));
         ranks.insert(node, (weight != Some(Weight::ZERO), false));
     }
     for &node in placed.iter().flat_map(|one| &one.set) {

@@ -63,7 +63,8 @@ pub enum SlotState {
 impl Record {
     /// Orders the stores that have ever served a slot. A survey that was written by hand may lack the tokens.
     pub(super) fn activated(&self) -> Option<Token> {
-        (self.activation).or_else(|| (self.state > SlotState::Staged).then(Token::default))
+        self.activation
+            .or_else(|| (self.state > SlotState::Staged).then(Token::default))
     }
 
     fn is_blank(&self) -> bool {
@@ -146,7 +147,7 @@ impl<'a> Surveys<'a> {
         for record in survey.records.iter().filter(|one| !one.is_blank()) {
             self.check_record(node, record, token)?;
             for slot in &record.slots {
-                let records = (self.by_slot.get_mut(slot.index())).ok_or_else(|| {
+                let records = self.by_slot.get_mut(slot.index()).ok_or_else(|| {
                     format!("lists slot {slot}, but the ring has only {count} slots")
                 })?;
                 if records.insert(node, record).is_some() {
@@ -184,7 +185,8 @@ impl<'a> Surveys<'a> {
         nodes: impl IntoIterator<Item = (&'a NodeId, Option<&'a Endpoint>)>,
         evidence: &str,
     ) -> Result<(), Rejection> {
-        let missing = (nodes.into_iter())
+        let missing = nodes
+            .into_iter()
             .filter(|(node, _)| !self.by_node.contains_key(node) && !self.absent.contains(node));
         let mut names = Vec::from_iter(missing.map(|(node, address)| match address {
             Some(address) => format!("{node} at {address}"),

@@ -50,8 +50,10 @@ impl Ring {
             let member = ring.by_handle(ring.slots.list(slot)[0]).unwrap();
             member.node_id.to_string()
         };
-        let owners =
-            (before.slots.slots()).map(|slot| (owner(before, slot), owner(self.get(), slot)));
+        let owners = before
+            .slots
+            .slots()
+            .map(|slot| (owner(before, slot), owner(self.get(), slot)));
         owners.filter(|(old, new)| old != new).collect()
     }
 }

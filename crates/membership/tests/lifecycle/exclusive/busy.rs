@@ -37,7 +37,11 @@ fn a_drain_moves_every_slot_but_the_stuck_ones_and_names_those_that_are_busy() {
         let mut ring = Ring::new();
         let a = ring.get().members[&id("a")].handle;
         let left = |ring: &RingState| {
-            Vec::from_iter((ring.slots.slots()).filter(|slot| ring.slots.list(*slot) == [a]))
+            Vec::from_iter(
+                ring.slots
+                    .slots()
+                    .filter(|slot| ring.slots.list(*slot) == [a]),
+            )
         };
         let owned = left(ring.get());
         let stuck = [owned[0], owned[1], owned[9]];

@@ -307,7 +307,10 @@ impl World {
                 .and_then(|one| self.nodes.get(&one.node_id))
                 .is_some_and(|one| one.has_entries(*slot))
         };
-        let copies = (self.nodes.get(id)).is_some_and(|one| one.entries.is_some() && !one.slow);
+        let copies = self
+            .nodes
+            .get(id)
+            .is_some_and(|one| one.entries.is_some() && !one.slow);
         let copyable = copies.then(|| ring.slots.slots().filter(is_copyable).collect());
         if let (Some(snapshot), Some(node)) = (snapshot, self.nodes.get_mut(id)) {
             if let Some(entries) = &mut node.entries {

@@ -84,7 +84,8 @@ impl Node {
     }
 
     pub fn has_entries(&self, slot: Slot) -> bool {
-        (self.entries.as_ref())
+        self.entries
+            .as_ref()
             .is_some_and(|one| !one.has_restarted && !one.missing.contains(&slot))
     }
 
@@ -269,7 +270,11 @@ impl Node {
             hits: self.hits.map(|hits| (self.last_session, hits)),
             warm_up_loss: self.warm_up_loss,
             loss: self.entries.as_ref().map(Entries::loss),
-            gaps: (self.entries.as_ref().map(|one| one.gaps.clone())).unwrap_or_default(),
+            gaps: self
+                .entries
+                .as_ref()
+                .map(|one| one.gaps.clone())
+                .unwrap_or_default(),
             ..Report::default()
         };
         report.sealed.clone_from(&self.sealed);

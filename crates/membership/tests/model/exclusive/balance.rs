@@ -169,9 +169,9 @@ pub fn check_proposal(world: &mut World, command: Option<&RingCommand>) {
     }
     let reason = reason_to_stop(ring);
     let gives_way = match command {
-        Some(RingCommand::HandOvers(steps)) => {
-            (steps.iter()).all(|step| !matches!(step, HandOver::Begin { .. }))
-        }
+        Some(RingCommand::HandOvers(steps)) => steps
+            .iter()
+            .all(|step| !matches!(step, HandOver::Begin { .. })),
         Some(
             RingCommand::Requeue { .. }
             | RingCommand::Availability { .. }
@@ -190,7 +190,11 @@ pub fn check_proposal(world: &mut World, command: Option<&RingCommand>) {
         Some(RingCommand::Requeue { .. }) if balancing(ring).is_some() => {
             rows.push(format!("stopped by {}", reason.unwrap_or("a fault")));
             rows.extend(is_halfway(ring).then(|| "stopped halfway".to_owned()));
-            rows.extend((ring.batches.first()).map(|_| "stopped in a batch".to_owned()));
+            rows.extend(
+                ring.batches
+                    .first()
+                    .map(|_| "stopped in a batch".to_owned()),
+            );
         }
         _ => {}
     }

@@ -206,7 +206,10 @@ fn abort(world: &mut World) {
 /// The leader stops the transition for this request.
 fn drain_a_receiver(world: &mut World) {
     let ring = world.ring();
-    let last = (ring.transition.as_ref()).and_then(|one| one.target.values().next_back());
+    let last = ring
+        .transition
+        .as_ref()
+        .and_then(|one| one.target.values().next_back());
     if let Some(receiver) = last.and_then(|list| ring.by_handle(list[0])) {
         let node = receiver.node_id.clone();
         request(world, Change::Drain { node });

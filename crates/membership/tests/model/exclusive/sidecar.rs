@@ -363,8 +363,10 @@ impl Sidecar {
         let is_successor = self.disk.holder.is_some_and(|holder| holder != instance);
         self.is_blocked = is_successor && now_ms < self.holder_until_ms;
         let name = (is_successor && !self.is_blocked).then(|| instance.to_string());
-        let is_renewed =
-            (self.renewed.as_ref()).is_some_and(|known| known.is_none() || *known == name);
+        let is_renewed = self
+            .renewed
+            .as_ref()
+            .is_some_and(|known| known.is_none() || *known == name);
         self.is_blocked |= name.is_some() && !is_renewed;
         self.board.service.restarted_as = name;
         if self.is_blocked {

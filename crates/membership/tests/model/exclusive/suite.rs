@@ -329,7 +329,9 @@ impl World {
             self.reports.take(id, heartbeat.report, self.now_ms);
             stream.to_agent.push_back(ToAgent::Ack(heartbeat.sent_ms));
         }
-        (self.suite.traffic).deliver(&mut self.reports, ring, id, self.now_ms);
+        self.suite
+            .traffic
+            .deliver(&mut self.reports, ring, id, self.now_ms);
         stream
             .to_agent
             .extend(self.suite.published.clone().map(ToAgent::View));

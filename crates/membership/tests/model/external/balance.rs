@@ -34,7 +34,10 @@ impl World {
             room_bytes,
         };
         for node in ring.members.keys() {
-            (self.reports.movers.sizes).take(ring, node, &size, self.now_ms);
+            self.reports
+                .movers
+                .sizes
+                .take(ring, node, &size, self.now_ms);
         }
     }
 

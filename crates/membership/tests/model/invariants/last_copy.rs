@@ -190,7 +190,9 @@ pub fn after_deletion(
                 let node = nodes.get(&member.node_id);
                 let node = node.and_then(|node| node.life(member.incarnation));
                 node.is_none_or(|node| node.awaits_refill(*slot))
-                    && (ring.registered(&member.node_id)).is_some_and(|one| one.rebuilding)
+                    && ring
+                        .registered(&member.node_id)
+                        .is_some_and(|one| one.rebuilding)
             };
             member
                 .is_some_and(|member| ring.is_force_removed(&member.node_id) || is_rebuilt(member))

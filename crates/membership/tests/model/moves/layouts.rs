@@ -15,8 +15,9 @@ pub const VERBS: &[Verb] = &[
         weight: 0,
         draw: |_, _| None,
         act: |world, words| {
-            let level =
-                (words.number(0)).map_or(FeatureLevel::NEWEST, |it| FeatureLevel(it as u32));
+            let level = words
+                .number(0)
+                .map_or(FeatureLevel::NEWEST, |it| FeatureLevel(it as u32));
             world.apply(None, Command::RaiseLevel { level });
             world.varies_layout = true;
         },

@@ -40,12 +40,15 @@ impl Outage {
     }
 
     pub fn takes_part(&self, slot: Slot) -> bool {
-        (self.resumed.as_ref()).is_none_or(|slots| slots.contains(&slot))
+        self.resumed
+            .as_ref()
+            .is_none_or(|slots| slots.contains(&slot))
     }
 
     fn blocks_view(&self, id: &NodeId, shown: &EpochView, ring: &RingState) -> bool {
         let restarted = restarted_on(id, ring);
-        (self.vouches.iter())
+        self.vouches
+            .iter()
             .any(|(peer, vouch)| vouch.blocks_view(peer, shown.lookup.snapshot(), &restarted))
     }
 
@@ -135,7 +138,8 @@ impl Node {
         if view.may_resume(&self.registration.endpoint).is_ok() {
             let is_intact = |slot: &Slot| !self.old.contains(slot) && !self.awaits_refill(*slot);
             let is_written = |slot: &Slot| {
-                (view.own).is_some_and(|own| view.sets(*slot).write_set().contains(&own))
+                view.own
+                    .is_some_and(|own| view.sets(*slot).write_set().contains(&own))
             };
             next.clone_from(resumed);
             if stamp(shown) == view.stamp() {
@@ -150,7 +154,8 @@ impl Node {
 impl World {
     /// Whether the model can use `view`. It renumbers every node's slots as soon as a conversion commits.
     fn has_numbering_of(&self, view: &RingState) -> bool {
-        (self.ring_state()).is_some_and(|ring| ring.converted == view.converted)
+        self.ring_state()
+            .is_some_and(|ring| ring.converted == view.converted)
     }
 
     /// Whether the node is a member whose drain has ended, and no transition runs.
@@ -207,14 +212,19 @@ impl World {
             }
             return;
         }
-        let is_listed =
-            (ring.members.get(peer)).is_some_and(|one| one.endpoint == to.registration.endpoint);
+        let is_listed = ring
+            .members
+            .get(peer)
+            .is_some_and(|one| one.endpoint == to.registration.endpoint);
         let Some(shown) = offer.filter(|_| !from.linked && is_listed) else {
             return;
         };
         let (own, stated) = (stamp(own), shown.state.clone().unwrap());
         let member = |id: &NodeId, node: &Node| {
-            (stated.members.get(id)).filter(|member| member.incarnation == node.incarnation)
+            stated
+                .members
+                .get(id)
+                .filter(|member| member.incarnation == node.incarnation)
         };
         let vouch = member(caller, from)
             .filter(|member| member.availability == Availability::Up)

@@ -188,7 +188,10 @@ impl Script {
             && ring.chain.is_none()
             && ring.batches.is_empty()
             && ring.retained.is_empty()
-            && (ring.members.values()).all(|member| member.availability == Availability::Up)
+            && ring
+                .members
+                .values()
+                .all(|member| member.availability == Availability::Up)
             && next_step(&self.state, &self.ring, &mut self.reports.clone(), later_ms).is_none()
     }
 }

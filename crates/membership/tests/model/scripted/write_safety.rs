@@ -326,7 +326,9 @@ fn the_status_shows_the_lag_of_an_incoming_replica_until_it_catches_up() {
     // A new stream makes the leader forget the digests that g has already sent.
     let (g, now_ms) = (&world.nodes[&id("g")], world.now_ms);
     let (incarnation, adopted) = (g.incarnation, g.adopted);
-    (world.reports).hello(id("g"), incarnation, false, adopted, now_ms);
+    world
+        .reports
+        .hello(id("g"), incarnation, false, adopted, now_ms);
     for _ in 0..3 {
         acts(&mut world, &["a", "b", "c"]);
         reports_altered(&mut world, "g", |slot| {

@@ -109,7 +109,10 @@ impl Planner {
             set.push(member);
             set
         };
-        let best = (self.rules.candidates.iter())
+        let best = self
+            .rules
+            .candidates
+            .iter()
             .filter(|one| !goal.contains(&one.handle) && one.weight.get() > 0)
             .filter(|one| current.contains(&one.handle) || !ring.is_away(one.handle))
             .filter(|one| self.rules.allow(slot, &goal, &with(one.handle)))
