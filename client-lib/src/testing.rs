@@ -176,7 +176,7 @@ impl Draft {
 
     #[track_caller]
     fn assign_slots(&mut self) {
-        let candidates = Vec::from_iter(self.snapshot.members.iter().map(Candidate::from));
+        let candidates: Vec<_> = self.snapshot.members.iter().map(Candidate::from).collect();
         let mut layout = self.snapshot.layout.clone();
         let hash_tags = layout.hash_tags();
         layout.slots = if candidates.iter().all(|one| one.weight == Weight::ZERO) {

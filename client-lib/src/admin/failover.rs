@@ -123,7 +123,10 @@ impl Tried {
         let (name, message) = if self.foreign.is_empty() {
             (NOT_INITIALISED, self.last.values().next()?.clone())
         } else {
-            (WRONG_CLUSTER, list(&Vec::from_iter(self.last.clone())))
+            (
+                WRONG_CLUSTER,
+                list(&self.last.clone().into_iter().collect::<Vec<_>>()),
+            )
         };
         let name = name.to_owned();
         Some(AdminError::Refused { name, message })

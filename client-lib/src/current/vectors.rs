@@ -161,8 +161,8 @@ fn strategies_and_tokens_match_the_vectors() {
         let hex = |token: &annulus_ring::Token| format!("{:016x}", token.0);
         let tokens = placement.tokens.iter();
         let tokens =
-            tokens.map(|(node, own)| (node.as_str(), Value::from_iter(own.iter().map(hex))));
-        assert_eq!(Value::from_iter(tokens), case["tokens"], "{name}");
+            tokens.map(|(node, own)| (node.as_str(), own.iter().map(hex).collect::<Value>()));
+        assert_eq!(tokens.collect::<Value>(), case["tokens"], "{name}");
         assert_eq!(placement.strategy.name(), case["strategy"], "{name}");
         assert_eq!(
             serde_json::json!(placement.buckets),

@@ -46,15 +46,18 @@ fn with_route_agrees_with_lookup_at_every_epoch() {
 
 #[test]
 fn more_clients_than_a_thread_caches_each_use_their_own_table() {
-    let names = Vec::from_iter((0..70).map(|number| format!("n{number}")));
-    let clients = Vec::from_iter(names.iter().map(|name| TestRing::new([&**name]).client()));
+    let names: Vec<_> = (0..70).map(|number| format!("n{number}")).collect();
+    let clients: Vec<_> = names
+        .iter()
+        .map(|name| TestRing::new([&**name]).client())
+        .collect();
     for _ in 0..2 {
         for (name, client) in names.iter().zip(&clients) {
             let owner = client.with_route(b"key", |route| route.owner().node_id.to_string());
             assert_eq!(&owner.unwrap(), name);
         }
     }
-    let tables = Vec::from_iter(clients.iter().map(cache));
+    let tables: Vec<_> = clients.iter().map(cache).collect();
     thread::spawn(move || drop(clients)).join().unwrap();
     assert!(tables.iter().filter(|table| !is_freed(table)).count() <= 64);
 }
@@ -139,7 +142,7 @@ fn an_exiting_thread_releases_its_tables_even_if_a_destructor_looks_up() {
         table
     });
     let table = thread.join().unwrap();
-    assert_eq!(Vec::from_iter(epochs), [1, 1]);
+    assert_eq!(epochs.into_iter().collect::<Vec<_>>(), [1, 1]);
     ring.advance();
     assert!(is_freed(&table));
 }

@@ -127,17 +127,19 @@ fn store_limit(ring: &RingState, slot_bytes: &[u64], plan: Option<&Plan>) -> Str
 fn excluded(ring: &RingState) -> Vec<String> {
     let failures = ring.balance.failures.iter();
     let barred = failures.filter(|(_, one)| one.bars_receiving() && ring.balances_by_copying());
-    Vec::from_iter(barred.map(|(node, one)| {
-        let way = if one.bars_giving() {
-            "to or from"
-        } else {
-            "to"
-        };
-        format!(
-            "the balancer moves no slots {way} {node}, which {}",
-            one.cause
-        )
-    }))
+    barred
+        .map(|(node, one)| {
+            let way = if one.bars_giving() {
+                "to or from"
+            } else {
+                "to"
+            };
+            format!(
+                "the balancer moves no slots {way} {node}, which {}",
+                one.cause
+            )
+        })
+        .collect()
 }
 
 fn add_plan(status: &mut v1::BalanceStatus, ring: &RingState, plan: &Plan, lists_slots: bool) {

@@ -40,8 +40,8 @@ pub(super) fn claimed(
         .iter()
         .flat_map(|group| group.old.iter().chain(&group.new));
     let nodes: BTreeSet<&NodeId> = replicas.chain(&one.source).chain(&one.target).collect();
-    let numbers = |slots: &[Slot]| Vec::from_iter(slots.iter().map(|slot| slot.0));
-    let names = |nodes: &[NodeId]| Vec::from_iter(nodes.iter().map(ToString::to_string));
+    let numbers = |slots: &[Slot]| slots.iter().map(|slot| slot.0).collect::<Vec<_>>();
+    let names = |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
     let groups = groups.iter().map(|group| Group {
         slots: numbers(&group.slots),
         old: names(&group.old),
@@ -91,7 +91,11 @@ pub(super) fn audit(state: &State, name: &RingName, ring: &RingState) -> v1::Aud
         .members
         .keys()
         .filter(|node| !unactivated.contains(node) && !ring.is_force_removed(node));
-    let names = BTreeMap::from_iter(ring.members.iter().map(|(node, one)| (one.handle, node)));
+    let names: BTreeMap<_, _> = ring
+        .members
+        .iter()
+        .map(|(node, one)| (one.handle, node))
+        .collect();
     let mut sets: BTreeMap<_, Vec<u32>> = BTreeMap::new();
     for slot in ring.slots.slots() {
         sets.entry(ring.slots.list(slot)).or_default().push(slot.0);

@@ -103,7 +103,11 @@ fn changes_of(context: &Context, ring: &RingName, transition: TransitionId) -> S
     let changes = context.read_state(|state| {
         let records = state.rings.get(ring)?.changes.iter();
         let own = records.filter(|(_, record)| record.belongs_to(transition));
-        Some(Vec::from_iter(own.map(|(id, _)| id.to_string())).join(","))
+        Some(
+            own.map(|(id, _)| id.to_string())
+                .collect::<Vec<_>>()
+                .join(","),
+        )
     });
     format!("changes={}", changes.unwrap_or_default())
 }

@@ -105,7 +105,8 @@ async fn majority_agrees(node: &Node, standing: &Standing, leader: &Leader, vote
     let needed = voters.clone().count() / 2;
     let others = voters.filter(|(id, _)| ![leader.id, node.server_id()].contains(id));
     let calls = others.map(|(id, server)| pre_vote(node, *id, &server.endpoint, &request));
-    let grants = FuturesUnordered::from_iter(calls)
+    let grants = calls
+        .collect::<FuturesUnordered<_>>()
         .filter(|granted| std::future::ready(matches!(granted, Ok(true))));
     let counted = timeout(node.timing().vote_timeout(), grants.take(needed).count());
     counted.await == Ok(needed)

@@ -282,7 +282,10 @@ pub async fn enlist(node: &Node, cluster: ClusterId) -> Result<(), String> {
 /// This server is already a member of a cluster.
 pub async fn initialize_voters(node: &Node, servers: &BTreeMap<u64, String>) -> Result<(), String> {
     let voters = servers.iter().map(|(id, at)| (*id, BasicNode::new(at)));
-    let initialized = node.raft().initialize(BTreeMap::from_iter(voters)).await;
+    let initialized = node
+        .raft()
+        .initialize(voters.collect::<BTreeMap<_, _>>())
+        .await;
     initialized.map_err(|error| error.to_string())
 }
 

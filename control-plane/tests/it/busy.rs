@@ -1,6 +1,6 @@
 //! Raft keeps its leader while the servers' other work occupies all of their async threads.
 
-use std::{collections::BTreeMap, num::NonZeroU64, sync::mpsc, time::Duration};
+use std::{num::NonZeroU64, sync::mpsc, time::Duration};
 
 use annulus_control_plane::{Config, Server, raft::testing};
 use annulus_test_doubles::servers::{DEADLINE, until};
@@ -35,14 +35,12 @@ impl Servers {
             let runtime = runtime();
             (runtime.block_on(Server::start(config)).unwrap(), runtime)
         };
-        let servers = Vec::from_iter((1..=3).map(start));
+        let servers: Vec<_> = (1..=3).map(start).collect();
         let endpoints = servers
             .iter()
             .map(|(server, _)| server.local_addr().to_string());
         let (first, runtime) = &servers[0];
-        let init = first
-            .node()
-            .init(BTreeMap::from_iter((1..).zip(endpoints)), DEADLINE);
+        let init = first.node().init((1..).zip(endpoints).collect(), DEADLINE);
         runtime.block_on(init).unwrap();
         Self {
             servers,
@@ -103,7 +101,7 @@ fn a_busy_leader_and_busy_followers_cause_no_election() {
         (2, &[(leader + 1) % 3, (leader + 2) % 3]),
     ] {
         servers.commit(leader, id);
-        let occupied = Vec::from_iter(busy.iter().map(|at| servers.occupy(*at)));
+        let occupied: Vec<_> = busy.iter().map(|at| servers.occupy(*at)).collect();
         std::thread::sleep(BUSY);
         assert_eq!(
             servers.leader(None),

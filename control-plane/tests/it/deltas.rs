@@ -168,8 +168,8 @@ async fn an_agent_rebuilds_the_full_view_from_deltas() {
     // A new stream, as after a leader change, has skipped all earlier ones.
     let mut sent = 0;
     for (epoch, view) in &response.views {
-        let listed = Vec::from_iter(view.ancestors.iter().rev().map(|one| one.epoch));
-        let skipped = [sent, 0].map(|sent| Vec::from_iter(sent + 1..*epoch));
+        let listed: Vec<_> = view.ancestors.iter().rev().map(|one| one.epoch).collect();
+        let skipped = [sent, 0].map(|sent| (sent + 1..*epoch).collect::<Vec<_>>());
         assert!(skipped.contains(&listed), "{sent} to {epoch}: {listed:?}");
         sent = *epoch;
     }

@@ -202,7 +202,7 @@ async fn verification_waits_for_a_slow_server_as_long_as_its_caller_does() {
     });
     let servers = response.unwrap().into_inner().servers;
     let lengths = servers.iter().map(|server| server.state_hash.len());
-    assert_eq!(Vec::from_iter(lengths), [32; 3]);
+    assert_eq!(lengths.collect::<Vec<_>>(), [32; 3]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -230,7 +230,7 @@ async fn verification_waits_for_an_unreachable_server_to_return() {
     });
     let servers = response.unwrap().into_inner().servers;
     let lengths = servers.iter().map(|server| server.state_hash.len());
-    assert_eq!(Vec::from_iter(lengths), [32; 3]);
+    assert_eq!(lengths.collect::<Vec<_>>(), [32; 3]);
 }
 
 const SMALL_LOG_BYTES: usize = 4_000;

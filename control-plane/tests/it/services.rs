@@ -35,7 +35,10 @@ async fn service_addresses_are_validated_and_published_and_a_join_without_warm_u
     let (_, view) = a.sees(founded.get_ref().epoch).await.views.pop().unwrap();
     let services = snapshot::services(&view.snapshot.unwrap()).unwrap();
     assert_eq!(
-        Vec::from_iter(services.values().map(|one| one.as_str())),
+        services
+            .values()
+            .map(|one| one.as_str())
+            .collect::<Vec<_>>(),
         ["a:6379"]
     );
 

@@ -511,7 +511,7 @@ mod tests {
             let listed = table
                 .slots()
                 .filter(|slot| table.list(*slot).contains(&own));
-            assert_eq!(live_slots(&snapshot, own), Vec::from_iter(listed));
+            assert_eq!(live_slots(&snapshot, own), listed.collect::<Vec<_>>());
         }
     }
 

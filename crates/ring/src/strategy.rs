@@ -175,7 +175,7 @@ impl Strategy {
                     zone: node.zone.clone(),
                     weight: node.weight,
                 });
-                place::assign(&SlotTable::empty(bits, rf), &Vec::from_iter(candidates))?
+                place::assign(&SlotTable::empty(bits, rf), &candidates.collect::<Vec<_>>())?
             }
             Self::Tokens { .. } => {
                 let nodes = nodes.iter().map(|node| TokenNode {
@@ -185,7 +185,7 @@ impl Strategy {
                     weight: node.weight,
                     tokens: self.tokens(seed, &node.node_id, node.weight),
                 });
-                let ring = TokenTable::walk(rf, &Vec::from_iter(nodes), Zones::one_per_round)?;
+                let ring = TokenTable::walk(rf, &nodes.collect::<Vec<_>>(), Zones::one_per_round)?;
                 fill(&|hash| List::from_slice(ring.ranges().lookup(hash)))
             }
             Self::Rendezvous => {
@@ -197,7 +197,10 @@ impl Strategy {
             // for jump hashing, so mix them first.
             Self::Jump => fill(&|hash| {
                 let bucket = jump::bucket(mix64(hash ^ seed), nodes.len() as u32);
-                List::from_iter(bucket.map(|bucket| nodes[bucket as usize].handle))
+                bucket
+                    .map(|bucket| nodes[bucket as usize].handle)
+                    .into_iter()
+                    .collect()
             }),
         })
     }

@@ -225,18 +225,22 @@ fn inherited_slots(
     takes_outgoing: bool,
 ) -> Result<Vec<Slot>, ApiError> {
     let (old, new) = (member(ring, from)?.handle, member(ring, node)?.handle);
-    let slots = Vec::from_iter(ring.slots.slots().filter(|slot| {
-        let set = ring.slots.list(*slot);
-        // Until an activation, the store can also elect the replica that has just left the set.
-        let before = ring
-            .external
-            .unactivated_set(*slot)
-            .filter(|_| takes_outgoing);
-        let set = before
-            .filter(|_| !set.contains(&new))
-            .map_or(set, |it| it.as_slice());
-        set.first() == Some(&old) && set[1..].contains(&new)
-    }));
+    let slots: Vec<_> = ring
+        .slots
+        .slots()
+        .filter(|slot| {
+            let set = ring.slots.list(*slot);
+            // Until an activation, the store can also elect the replica that has just left the set.
+            let before = ring
+                .external
+                .unactivated_set(*slot)
+                .filter(|_| takes_outgoing);
+            let set = before
+                .filter(|_| !set.contains(&new))
+                .map_or(set, |it| it.as_slice());
+            set.first() == Some(&old) && set[1..].contains(&new)
+        })
+        .collect();
     if slots.is_empty() {
         let reason = format!("{from} owns no slot of which {node} is another replica");
         return Err(ApiError::field("from", reason));

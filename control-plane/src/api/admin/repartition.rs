@@ -161,7 +161,10 @@ pub(super) async fn plan(
         ) => return Err(rejection.clone().into()),
         Err(rejection) => Some(rejection.to_string()),
     };
-    let notes = Vec::from_iter(obstacle.map(|why| format!("it cannot start now: {why}")));
+    let notes: Vec<_> = obstacle
+        .map(|why| format!("it cannot start now: {why}"))
+        .into_iter()
+        .collect();
     let costs = &preview.costs;
     let node = |cost: &NodeCost| v1::RepartitionNodePlan {
         node: cost.node.to_string(),

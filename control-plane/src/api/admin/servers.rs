@@ -135,7 +135,10 @@ async fn advance(admin: &Admin, call: &Call, change: ServerChange) -> Reply {
         voters,
         learners,
         leader_id: standing.leader.map_or(0, |leader| leader.id),
-        notes: Vec::from_iter(previous.map(|previous| format!("follows {previous}"))),
+        notes: previous
+            .map(|previous| format!("follows {previous}"))
+            .into_iter()
+            .collect(),
     })
 }
 

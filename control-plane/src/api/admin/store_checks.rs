@@ -29,12 +29,15 @@ pub(super) async fn run(context: &Context, call: &Call, ring: &RingName) -> BTre
         let up = members.filter(|one| one.availability == Availability::Up);
         up.map(|one| one.node_id.clone()).collect()
     });
-    let results = Vec::from_iter(unchecked.iter().filter_map(|node| {
-        let result = context
-            .streams
-            .with_tasks(ring, node, |tasks| Some(tasks?.add(task_for(&call.caller))));
-        Some((node.clone(), result??))
-    }));
+    let results: Vec<_> = unchecked
+        .iter()
+        .filter_map(|node| {
+            let result = context
+                .streams
+                .with_tasks(ring, node, |tasks| Some(tasks?.add(task_for(&call.caller))));
+            Some((node.clone(), result??))
+        })
+        .collect();
     let deadline = Instant::now() + TIMEOUT.min(call.work_timeout() * 3 / 4);
     for (node, result) in results {
         if let Ok(Ok(result)) = timeout_at(deadline, result).await

@@ -37,7 +37,8 @@ pub(super) async fn verify(
         (id, report.await)
     };
     // Each server is polled separately, so that one that hangs does not hide the others' hashes.
-    let mut calls = FuturesUnordered::from_iter(servers.keys().map(|id| ask(*id, Duration::ZERO)));
+    let mut calls: FuturesUnordered<_> =
+        servers.keys().map(|id| ask(*id, Duration::ZERO)).collect();
     let (mut reports, mut index) = (Reports::new(), before + 1);
     while let Ok(Some((id, report))) = timeout_at(deadline, calls.next()).await {
         reports.extend(report.ok().map(|report| (id, report)));

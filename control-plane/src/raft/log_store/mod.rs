@@ -195,7 +195,7 @@ impl LogStore {
     /// Durably stores the cluster's ID and restore number (see [`ClusterIdentity::history`]) beside the
     /// log.
     pub(super) async fn set_cluster(&self, id: ClusterId, history: Option<u64>) -> io::Result<()> {
-        let mut changes = Vec::from_iter(history.map(Change::History));
+        let mut changes: Vec<_> = history.map(Change::History).into_iter().collect();
         changes.push(Change::Cluster(id));
         self.writer.durable(changes).await?;
         let mut lineage = self.cluster.lock();

@@ -588,7 +588,10 @@ mod tests {
     #[test]
     fn a_long_truncation_is_cut_only_between_entries() {
         let batches = truncation_batches((0..500).map(|index| (index, 3)).collect());
-        assert_eq!(Vec::from_iter(batches.iter().map(Vec::len)), [1_002, 498]);
+        assert_eq!(
+            batches.iter().map(Vec::len).collect::<Vec<_>>(),
+            [1_002, 498]
+        );
         assert_eq!(batches[0][0].0, record::key(499, 0));
     }
 
@@ -632,7 +635,7 @@ mod tests {
             append_durably(&mut store, index);
             fs::metadata(dir.path().join("store/db")).unwrap().len()
         });
-        let lengths = Vec::from_iter(lengths);
+        let lengths: Vec<_> = lengths.collect();
         assert_eq!(lengths, [lengths[0]; 3]);
     }
 }

@@ -100,7 +100,11 @@ fn terminates(lists: &[Vec<u16>], weights: &[u32]) -> bool {
 fn two_nodes_of_equal_weight_do_not_pass_a_spare_slot_back_and_forth() {
     let owners = [3, 1, 0, 0, 0, 0, 2, 2, 3, 3, 0, 0, 1, 0, 3, 4];
     let others = [4, 3, 1, 1, 1, 3, 4, 3, 4, 4, 3, 1, 2, 2, 2, 3];
-    let lists = Vec::from_iter(owners.into_iter().zip(others).map(|(a, b)| vec![a, b]));
+    let lists: Vec<_> = owners
+        .into_iter()
+        .zip(others)
+        .map(|(a, b)| vec![a, b])
+        .collect();
     assert!(terminates(&lists, &[100, 50, 50, 200, 200]));
 }
 

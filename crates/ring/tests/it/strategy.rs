@@ -43,14 +43,17 @@ fn for_each_cluster(check: impl Fn(u64, u8, &[Node])) {
                         node(at, (random >> 48) as u16 % zones, weight)
                     }
                 });
-                check(seed, rf, &Vec::from_iter(nodes));
+                check(seed, rf, &nodes.collect::<Vec<_>>());
             }
         }
     }
 }
 
 fn naive(strategy: Strategy, seed: u64, rf: u8, nodes: &[Node], hash: u64) -> Vec<Handle> {
-    let mut ranked = Vec::from_iter(nodes.iter().filter(|node| node.weight != Weight::ZERO));
+    let mut ranked: Vec<_> = nodes
+        .iter()
+        .filter(|node| node.weight != Weight::ZERO)
+        .collect();
     ranked.sort_by_key(|node| &node.node_id);
     ranked.sort_by_cached_key(|node| {
         if strategy == Strategy::Rendezvous {
@@ -68,7 +71,7 @@ fn naive(strategy: Strategy, seed: u64, rf: u8, nodes: &[Node], hash: u64) -> Ve
             .filter(|node| node.zone == ranked[*at].zone)
             .count()
     };
-    let mut order = Vec::from_iter(0..ranked.len());
+    let mut order: Vec<_> = (0..ranked.len()).collect();
     order.sort_by_key(round);
     order
         .iter()
@@ -119,7 +122,9 @@ fn join_order_and_handles_do_not_matter() {
             let names = |nodes: &[Node]| {
                 let table = strategy.table(seed, BITS, rf, nodes).unwrap();
                 let handles = table.slots().flat_map(|slot| table.list(slot));
-                Vec::from_iter(handles.map(|handle| nodes[usize::from(handle.0)].node_id.clone()))
+                handles
+                    .map(|handle| nodes[usize::from(handle.0)].node_id.clone())
+                    .collect::<Vec<_>>()
             };
             assert_eq!(names(nodes), names(&shuffled), "{strategy}, seed {seed}");
         }

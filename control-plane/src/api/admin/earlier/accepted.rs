@@ -129,7 +129,9 @@ fn replaced(history: &History<'_>, ring: &RingState, command: &RingCommand) -> V
         }
         RingCommand::SetWarmUp { warm_up } if !ring.config.warm_up.is_none() => {
             let (old, new) = (ring.config.warm_up.limit_ms(), Some(warm_up.limit_ms()));
-            Vec::from_iter(setting("warm-up", "warm_up=", "set_warm_up", old, new))
+            setting("warm-up", "warm_up=", "set_warm_up", old, new)
+                .into_iter()
+                .collect()
         }
         RingCommand::AutoRemove { after_ms } if *after_ms != ring.auto_remove_ms => {
             let record = history.last(&["set_auto_remove"], "");
@@ -196,7 +198,7 @@ fn suspension(current: Option<String>, sets: bool, lift: &str) -> Vec<String> {
             format!("lifts {current}")
         }
     });
-    Vec::from_iter(note)
+    note.into_iter().collect()
 }
 
 fn prefixed(verb: &str, objects: impl IntoIterator<Item = String>) -> Vec<String> {

@@ -36,11 +36,11 @@ pub(super) fn explain(history: &History<'_>, error: &ApiError) -> Option<Explana
                 )),
                 _ => None,
             };
-            (Vec::from_iter(server_cause(history, error)), restated)
+            (server_cause(history, error).into_iter().collect(), restated)
         }
         ApiError::Init(InitError::AlreadyInitialised) => {
             let record = history.last(&["init_cluster"], "");
-            (Vec::from_iter(history.action(record)), None)
+            (history.action(record).into_iter().collect(), None)
         }
         _ => return None,
     };
@@ -101,7 +101,10 @@ fn opposite(history: &History<'_>, rejection: &Rejection) -> Option<String> {
 fn causes(history: &History<'_>, rejection: &Rejection) -> Vec<String> {
     let latest = |wanted: &dyn Fn(&Change) -> bool| history.list(history.latest(wanted));
     let action = |actions: &[&str], argument: &str| {
-        Vec::from_iter(history.action(history.last(actions, argument)))
+        history
+            .action(history.last(actions, argument))
+            .into_iter()
+            .collect()
     };
     match rejection {
         Rejection::AlreadyMember { node }
@@ -151,7 +154,7 @@ fn causes(history: &History<'_>, rejection: &Rejection) -> Vec<String> {
         Rejection::NothingToSettle
         | Rejection::StaleLayout { .. }
         | Rejection::StalePlan { .. } => latest(&|_| true),
-        Rejection::InMaintenance { node } => Vec::from_iter(history.maintenance(node)),
+        Rejection::InMaintenance { node } => history.maintenance(node).into_iter().collect(),
         Rejection::TooManyAway { node, slot, .. } => {
             // The ring may have been created again, with fewer slots, since the rejection.
             let ring = history.ring.filter(|ring| slot.index() < ring.reigns.len());
@@ -164,9 +167,9 @@ fn causes(history: &History<'_>, rejection: &Rejection) -> Vec<String> {
                 .filter_map(|member| history.maintenance(&member.node_id))
                 .collect()
         }
-        Rejection::Paused { .. } => Vec::from_iter(history.pause()),
-        Rejection::Held { .. } => Vec::from_iter(history.hold()),
-        Rejection::Repartitioning => Vec::from_iter(history.repartition()),
+        Rejection::Paused { .. } => history.pause().into_iter().collect(),
+        Rejection::Held { .. } => history.hold().into_iter().collect(),
+        Rejection::Repartitioning => history.repartition().into_iter().collect(),
         Rejection::NotMaintained { node } => action(&["maintain_node"], &format!("node={node}")),
         Rejection::NotPaused => action(&["pause_ring"], ""),
         Rejection::NotHeld => action(&["hold_ring"], ""),
