@@ -331,7 +331,9 @@ pub fn store_notices(ring: &RingState, reports: &Reports) -> Vec<Condition> {
     let audit = reports.movers.audit.iter();
     let current = audit.filter(|it| it.generation == ring.generation);
     let notices = current.flat_map(|it| it.notices.iter().cloned());
-    Vec::from_iter(notices.map(|it| ExternalDetail::Notice(it).at(None)))
+    notices
+        .map(|it| ExternalDetail::Notice(it).at(None))
+        .collect()
 }
 
 impl ExternalDetail {

@@ -197,9 +197,12 @@ pub fn removal_notices(ring: &RingState, wall_ms: u64) -> Vec<Condition> {
     let recent = ring
         .completed_auto_removals()
         .filter(|one| wall_ms.abs_diff(one.at_ms) < REMOVAL_NOTICE_MS);
-    let mut notices = Vec::from_iter(recent.map(|one| {
-        Condition::at(&one.node, Detail::NodeAutoRemoved).with_since(Some(Since::WallMs(one.at_ms)))
-    }));
+    let mut notices: Vec<_> = recent
+        .map(|one| {
+            Condition::at(&one.node, Detail::NodeAutoRemoved)
+                .with_since(Some(Since::WallMs(one.at_ms)))
+        })
+        .collect();
     notices.reverse();
     notices
 }

@@ -89,7 +89,12 @@ impl Observed<'_> {
         }
         // The network is a likely cause only while both ends are up.
         let is_up = |node: &NodeId| self.allows(node, Purpose::Witnessing);
-        let peers = Vec::from_iter(report.cut_off.iter().filter(|peer| is_up(peer)).cloned());
+        let peers: Vec<_> = report
+            .cut_off
+            .iter()
+            .filter(|peer| is_up(peer))
+            .cloned()
+            .collect();
         if !peers.is_empty() {
             let failing = Condition::at(node, Detail::ReplicationFailing { peers });
             found.push(failing.with_since(self.cut_off_since(node)));
@@ -106,7 +111,7 @@ impl Observed<'_> {
     pub(super) fn refill(self, node: &NodeId, found: &mut Vec<Condition>) {
         let ring = self.ring;
         if let Some(health) = self.health(node).filter(|one| one.has(Fault::Unfilled)) {
-            let mut slots = Vec::from_iter(ring.refilling_slots(health.member.handle));
+            let mut slots: Vec<_> = ring.refilling_slots(health.member.handle).collect();
             let is_running = !slots.is_empty() && ring.paused.is_none();
             slots.extend(ring.refills.waiting.get(node).into_iter().flatten());
             slots.extend(

@@ -595,7 +595,11 @@ fn abort(change: Option<ChangeId>) -> String {
 }
 
 fn join(nodes: &[NodeId], separator: &str) -> String {
-    Vec::from_iter(nodes.iter().map(NodeId::as_str)).join(separator)
+    nodes
+        .iter()
+        .map(NodeId::as_str)
+        .collect::<Vec<_>>()
+        .join(separator)
 }
 
 fn seconds(ms: u64) -> u64 {

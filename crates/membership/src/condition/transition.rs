@@ -52,7 +52,7 @@ impl Observed<'_> {
         let unfenced = dead.filter(|one| {
             ring.config.safety_window_ms.is_none() && removal::blocks_failover(ring, one)
         });
-        let unfenced = Vec::from_iter(unfenced.map(|one| &one.node_id));
+        let unfenced: Vec<_> = unfenced.map(|one| &one.node_id).collect();
         found.extend(
             unfenced
                 .iter()

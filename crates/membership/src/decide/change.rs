@@ -66,10 +66,14 @@ pub(crate) fn decide(
 
 /// Adds an `event` for each change that `decision` accepts.
 pub(super) fn mark(mut decision: Decision, event: fn(ChangeId) -> Event) -> Decision {
-    let marks = Vec::from_iter(decision.events.iter().filter_map(|it| match it {
-        Event::ChangeAccepted { id, .. } => Some(event(*id)),
-        _ => None,
-    }));
+    let marks: Vec<_> = decision
+        .events
+        .iter()
+        .filter_map(|it| match it {
+            Event::ChangeAccepted { id, .. } => Some(event(*id)),
+            _ => None,
+        })
+        .collect();
     decision.events.extend(marks);
     decision
 }

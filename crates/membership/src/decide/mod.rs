@@ -165,7 +165,7 @@ impl State {
     /// A level at or below the current one changes nothing, so the command can be repeated.
     fn raise_level(&self, level: FeatureLevel) -> Decision {
         let raised = (level > self.feature_level).then_some(Event::LevelRaised { level });
-        Vec::from_iter(raised).into()
+        raised.into_iter().collect::<Vec<_>>().into()
     }
 
     fn create(

@@ -80,7 +80,11 @@ pub(super) fn abort(ring: &RingState) -> Result<Decision, Rejection> {
         .as_ref()
         .ok_or(Rejection::NotRepartitioning)?;
     let resume = ring.conversion.as_ref().map(|_| Event::ConversionAborted);
-    Ok(Vec::from_iter(resume.into_iter().chain([Event::RepartitionAborted])).into())
+    Ok(resume
+        .into_iter()
+        .chain([Event::RepartitionAborted])
+        .collect::<Vec<_>>()
+        .into())
 }
 
 /// Decides a command while a repartition runs. Replica sets must not change, but a repartition

@@ -50,7 +50,9 @@ pub(super) fn renew_terms(
     // Its batches rely on the earlier process's state, and on seals of the earlier terms.
     let batches = ring.batches.values();
     let own = batches.filter(|batch| batch.owner == *node || batch.successor == *node);
-    let mut events = Vec::from_iter(own.map(|batch| Event::BatchAborted { batch: batch.id }));
+    let mut events: Vec<_> = own
+        .map(|batch| Event::BatchAborted { batch: batch.id })
+        .collect();
     if loses_state {
         events.extend(state_lost(ring, node, false));
     }
@@ -82,7 +84,11 @@ pub(super) fn evacuate(
         record.is_some_and(|one| one.phase == ChangePhase::Queued && ring.exiting(one).is_some())
     };
     let fold = fold::fold_only(ring, changes);
-    let leavers = Vec::from_iter(fold.leavers.iter().filter_map(|node| ring.handle(node)));
+    let leavers: Vec<_> = fold
+        .leavers
+        .iter()
+        .filter_map(|node| ring.handle(node))
+        .collect();
     let leaves = |list: &[_]| list.iter().any(|handle| leavers.contains(handle));
     let owned = ring
         .slots

@@ -128,7 +128,7 @@ impl RingState {
 
     fn start_refill(&mut self, now_ms: u64) {
         let (mut target, mut refilling) = (BTreeMap::new(), BTreeSet::new());
-        for (member, slot) in Vec::from_iter(self.refillable()) {
+        for (member, slot) in self.refillable().collect::<Vec<_>>() {
             let mut list = List::from_slice(self.slots.list(slot));
             target.entry(slot).or_insert_with(|| list.clone());
             list.retain(|one| *one != member);

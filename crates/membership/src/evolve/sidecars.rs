@@ -7,7 +7,7 @@ use crate::model::{RingState, StateLoss};
 impl RingState {
     pub(super) fn renew_terms(&mut self, node: &NodeId, instance: &str) {
         let owned = self.handle(node).map(|own| self.owned_by(own));
-        for slot in Vec::from_iter(owned.into_iter().flatten()) {
+        for slot in owned.into_iter().flatten().collect::<Vec<_>>() {
             self.reigns[slot.index()] = self.epoch;
             self.last_changes[slot.index()] = self.epoch;
         }

@@ -24,7 +24,7 @@ impl RingState {
         else {
             return;
         };
-        for id_of_change in changes.iter().chain(&Vec::from_iter(self.chained())) {
+        for id_of_change in changes.iter().chain(&self.chained().collect::<Vec<_>>()) {
             self.set_phase(*id_of_change, ChangePhase::Running(*id));
             if let Some(record) = self.changes.get_mut(id_of_change) {
                 record.transition = Some(*id);

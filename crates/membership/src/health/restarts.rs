@@ -25,11 +25,11 @@ impl Reports {
             return;
         }
         let lists = ring.slots.slots().map(|slot| ring.slots.list(slot));
-        let mut owners = BTreeSet::from_iter(
-            ring.batches
-                .values()
-                .filter_map(|one| ring.handle(&one.successor)),
-        );
+        let mut owners: BTreeSet<_> = ring
+            .batches
+            .values()
+            .filter_map(|one| ring.handle(&one.successor))
+            .collect();
         owners.extend(lists.filter(|list| list.len() > 1).map(|list| list[0]));
         let maintained = ring
             .maintenance

@@ -31,11 +31,15 @@ pub fn slots_at_risk(ring: &RingState, node: &NodeId) -> Result<(Spans, Spans), 
 /// checks this before it proposes a forced removal. O(slots x rf).
 #[must_use]
 pub fn at_risk_from_old_replicas(ring: &RingState, reports: &Reports, dead: &Member) -> Vec<Slot> {
-    let old = Vec::from_iter(ring.members.values().filter_map(|member| {
-        let report = current(ring, reports, &member.node_id)?;
-        let counts = ring.is_intact(member.handle) && !report.untrusted.is_empty();
-        counts.then_some((member.handle, &report.untrusted))
-    }));
+    let old: Vec<_> = ring
+        .members
+        .values()
+        .filter_map(|member| {
+            let report = current(ring, reports, &member.node_id)?;
+            let counts = ring.is_intact(member.handle) && !report.untrusted.is_empty();
+            counts.then_some((member.handle, &report.untrusted))
+        })
+        .collect();
     if old.is_empty() || !ring.capabilities().protects_writes {
         return Vec::new();
     }
@@ -83,7 +87,7 @@ pub fn check_rebuild_sources(
         other.handle != member.handle && health.allows(Purpose::Witnessing)
     };
     let present = ring.members.values().filter(is_present);
-    let present = BTreeSet::from_iter(present.map(|other| other.handle));
+    let present: BTreeSet<_> = present.map(|other| other.handle).collect();
     let w = ring.replication().w;
     let lacks_sources = |slot: &Slot| {
         let list = ring.slots.list(*slot);

@@ -187,7 +187,7 @@ impl Disks {
         slot_bytes: &[u64],
     ) -> Incoming {
         let sizes = match slot_bytes.len() == ring.slots.slot_count() {
-            true => Vec::from_iter(slot_bytes.iter().map(|bytes| (*bytes).max(1))),
+            true => slot_bytes.iter().map(|bytes| (*bytes).max(1)).collect(),
             false => self.slot_sizes(&ring),
         };
         let found = match command {
@@ -219,7 +219,7 @@ impl Disks {
     ) -> Option<Incoming> {
         let running = finish_transition(ring, sizes)?;
         let ring = &*ring;
-        let mut earlier = Vec::from_iter(fold::queued(ring).map(|record| &record.change));
+        let mut earlier: Vec<_> = fold::queued(ring).map(|record| &record.change).collect();
         let mut after = placed(ring, sizes, &[&earlier[..], &[change]].concat());
         if after.is_none() && !earlier.is_empty() {
             // It needs a transition of its own.
@@ -285,12 +285,18 @@ impl Disks {
         let mut incoming = Incoming::new();
         for (list, bytes) in by_set {
             let stays = list.iter().filter(|handle| **handle != dead.handle);
-            let zones = Vec::from_iter(stays.filter_map(|one| Some(&ring.by_handle(*one)?.zone)));
-            let mut receivers = Vec::from_iter(ring.members.values().filter(|one| {
-                one.state == MemberState::Active
-                    && one.weight.get() > 0
-                    && !list.contains(&one.handle)
-            }));
+            let zones: Vec<_> = stays
+                .filter_map(|one| Some(&ring.by_handle(*one)?.zone))
+                .collect();
+            let mut receivers: Vec<_> = ring
+                .members
+                .values()
+                .filter(|one| {
+                    one.state == MemberState::Active
+                        && one.weight.get() > 0
+                        && !list.contains(&one.handle)
+                })
+                .collect();
             if receivers.iter().any(|one| !zones.contains(&&one.zone)) {
                 receivers.retain(|one| !zones.contains(&&one.zone));
             }
@@ -363,7 +369,7 @@ impl Disks {
                 room,
             })
         };
-        let mut found = Vec::from_iter(incoming.into_iter().filter_map(lack));
+        let mut found: Vec<_> = incoming.into_iter().filter_map(lack).collect();
         found.sort_by_key(|one| std::cmp::Reverse(one.incoming - one.room));
         found
     }
@@ -388,7 +394,10 @@ fn realigned_after_doubling(ring: &mut RingState, sizes: &[u64]) -> Option<Incom
         return None;
     }
     ring.split();
-    let halves = Vec::from_iter(sizes.iter().flat_map(|size| [size.div_ceil(2); 2]));
+    let halves: Vec<_> = sizes
+        .iter()
+        .flat_map(|size| [size.div_ceil(2); 2])
+        .collect();
     placed(ring, &halves, &[])
 }
 
@@ -422,7 +431,7 @@ fn finish_transition(ring: &mut RingState, sizes: &[u64]) -> Option<Incoming> {
 /// What the nodes receive if `changes` run together. `None` if the last one cannot run with the others.
 fn placed(ring: &RingState, sizes: &[u64], changes: &[&Change]) -> Option<Incoming> {
     let ids = (ring.next_change.0..).map(ChangeId);
-    let numbered = Vec::from_iter(ids.zip(changes.iter().copied()));
+    let numbered: Vec<_> = ids.zip(changes.iter().copied()).collect();
     let fold = fold::fold_of(ring, numbered.iter().copied());
     if numbered
         .last()
@@ -440,7 +449,7 @@ fn incoming(
     holders: &[Holder],
     target: &[SlotChange],
 ) -> Incoming {
-    let nodes = BTreeMap::from_iter(holders.iter().map(|one| (one.handle, &one.node)));
+    let nodes: BTreeMap<_, _> = holders.iter().map(|one| (one.handle, &one.node)).collect();
     let mut incoming = Incoming::new();
     for change in target {
         let added = without(&change.to, ring.slots.list(change.slot));

@@ -58,7 +58,7 @@ impl<'de> Deserialize<'de> for RunningBatches {
         }
         let batches = match Stored::deserialize(deserializer)? {
             Stored::Many(batches) => batches,
-            Stored::AtMostOne(batch) => Vec::from_iter(batch),
+            Stored::AtMostOne(batch) => batch.into_iter().collect(),
         };
         Ok(Self(
             batches.into_iter().map(|batch| (batch.id, batch)).collect(),

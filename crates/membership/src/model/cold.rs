@@ -127,7 +127,7 @@ impl ColdMove {
         let reasons = self
             .reasons()
             .map(|(count, _, text)| format!("{count} {text}"));
-        format!("{total} ({})", Vec::from_iter(reasons).join(", "))
+        format!("{total} ({})", reasons.collect::<Vec<_>>().join(", "))
     }
 }
 
@@ -155,6 +155,6 @@ impl fmt::Display for ColdMove {
         if !self.is_as_planned() {
             f.write_str("the cache is colder than planned: ")?;
         }
-        f.write_str(&Vec::from_iter(causes.into_iter().flatten()).join("; "))
+        f.write_str(&causes.into_iter().flatten().collect::<Vec<_>>().join("; "))
     }
 }

@@ -51,7 +51,10 @@ impl Failure {
         let words = self
             .text()
             .split(|c: char| c.is_control() || c.is_whitespace());
-        let line = Vec::from_iter(words.filter(|word| !word.is_empty())).join(" ");
+        let line = words
+            .filter(|word| !word.is_empty())
+            .collect::<Vec<_>>()
+            .join(" ");
         match line.char_indices().nth_back(QUOTED_CHARS) {
             Some((at, _)) => format!("...{}", &line[at..]),
             None => line,

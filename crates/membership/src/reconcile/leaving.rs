@@ -32,7 +32,9 @@ pub(crate) enum Exit {
 pub(crate) fn exit(ring: &RingState, reports: &Reports, slot: Slot) -> Exit {
     let sets = ring.sets(slot);
     let others = sets.old.iter().skip(1).copied();
-    let staying = Vec::from_iter(others.filter(|one| is_staying(ring, reports, *one)));
+    let staying: Vec<_> = others
+        .filter(|one| is_staying(ring, reports, *one))
+        .collect();
     if sets.step.is_some() && !reports.plans_restarts {
         return Exit::None;
     }

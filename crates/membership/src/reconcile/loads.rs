@@ -49,7 +49,7 @@ impl Reports {
         let is_on = self.loads.round_began_ms.is_some();
         let serving = self.serving(ring);
         let unmeasured = serving.filter(|it| is_on && !self.loads.is_measured(&it.node_id, now_ms));
-        let unmeasured = Vec::from_iter(unmeasured);
+        let unmeasured: Vec<_> = unmeasured.collect();
         let loads = &mut self.loads;
         // A member's samples count from the end of their round. Until then it would look idle.
         loads.is_due &= unmeasured.is_empty();

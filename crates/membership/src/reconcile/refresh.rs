@@ -143,9 +143,9 @@ impl Reports {
         TidyAt {
             extent,
             layout_epoch: ring.layout_epoch,
-            unavailable: Vec::from_iter(
-                unavailable.map(|one| (one.node_id.clone(), one.availability)),
-            ),
+            unavailable: unavailable
+                .map(|one| (one.node_id.clone(), one.availability))
+                .collect(),
             by_load: self.loads.replaces_counts(ring),
         }
     }

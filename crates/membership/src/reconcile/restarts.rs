@@ -48,7 +48,7 @@ impl Reports {
             let may_exit = stops && member.is_none_or(|member| self.may_exit(ring, member));
             (node.clone(), ready, may_exit)
         };
-        for (node, ready, may_exit) in Vec::from_iter(undecided.map(judge)) {
+        for (node, ready, may_exit) in undecided.map(judge).collect::<Vec<_>>() {
             if let Some(report) = self.nodes.get_mut(&node) {
                 (report.ready, report.may_exit) = (ready, may_exit);
             }

@@ -79,7 +79,7 @@ impl Roster {
                 },
             );
         }
-        for member in Vec::from_iter(ring.members.values().cloned()) {
+        for member in ring.members.values().cloned().collect::<Vec<_>>() {
             let (former_zones, former_weights) =
                 self.former.remove(&member.node_id).unwrap_or_default();
             let registered = Registered {

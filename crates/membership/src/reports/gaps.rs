@@ -114,7 +114,7 @@ impl<'a> RingGaps<'a> {
         let is_whole = |one: &Handle| !self.has(*one, |gaps| gaps.lacks(slot));
         // An owner's refill gives the slot to a peer, so that peer must have all of the owner's keys.
         let may_yield = !self.has(*owner, |gaps| gaps.has_surplus(slot));
-        let mut targets = Vec::from_iter(peers.iter().copied().filter(wants));
+        let mut targets: Vec<_> = peers.iter().copied().filter(wants).collect();
         let mut sources = peers.iter().filter(|one| !wants(one));
         if wants(owner) && may_yield && targets.len() < peers.len() && sources.all(is_whole) {
             targets.push(*owner);

@@ -152,7 +152,7 @@ impl RingState {
         };
         let members = self.members.values();
         let failed = members.filter(|one| !self.is_up(one.handle) && round.lists(one.handle));
-        for node in Vec::from_iter(failed.map(|one| one.node_id.clone())) {
+        for node in failed.map(|one| one.node_id.clone()).collect::<Vec<_>>() {
             self.balance.note_failure(&node, Cause::Unhealthy);
         }
     }
@@ -211,17 +211,20 @@ fn weighted_by_count(
         .iter()
         .map(|one| u128::from(one.weight.get()))
         .sum();
-    let wanted = Vec::from_iter(candidates.iter().map(|one| {
-        // A replacement has the slots of the node that it replaces, and no earlier weight.
-        let before = ring
-            .by_handle(one.handle)
-            .map_or(one.weight, |it| it.weight);
-        let (slots, weight) = match (counts.get(&one.handle), before.get()) {
-            (Some(count), before @ 1..) => (*count, u128::from(before)),
-            _ => (table.slot_count() as u128, ring_weight.max(1)),
-        };
-        ((u128::from(one.weight.get()) * slots) << 32) / weight
-    }));
+    let wanted: Vec<_> = candidates
+        .iter()
+        .map(|one| {
+            // A replacement has the slots of the node that it replaces, and no earlier weight.
+            let before = ring
+                .by_handle(one.handle)
+                .map_or(one.weight, |it| it.weight);
+            let (slots, weight) = match (counts.get(&one.handle), before.get()) {
+                (Some(count), before @ 1..) => (*count, u128::from(before)),
+                _ => (table.slot_count() as u128, ring_weight.max(1)),
+            };
+            ((u128::from(one.weight.get()) * slots) << 32) / weight
+        })
+        .collect();
     let most = wanted.iter().copied().max().unwrap_or(0).max(1);
     let scale = |(one, wanted): (&Candidate, u128)| {
         let scaled = u32::try_from((wanted * u128::from(MAX_WEIGHT)).div_ceil(most)).ok();

@@ -196,7 +196,7 @@ impl RingState {
 
     pub(crate) fn end_chain(&mut self) {
         self.chain = None;
-        for id in Vec::from_iter(self.chained()) {
+        for id in self.chained().collect::<Vec<_>>() {
             self.set_phase(id, ChangePhase::Done);
         }
     }

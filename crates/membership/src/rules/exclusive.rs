@@ -147,7 +147,10 @@ impl RingState {
         }
         let withdrawn = self.transition.as_ref().and_then(|one| one.withdrawn);
         let open = self.open_changes();
-        for (id, change) in Vec::from_iter(open.map(|(id, one)| (*id, one.change.clone()))) {
+        for (id, change) in open
+            .map(|(id, one)| (*id, one.change.clone()))
+            .collect::<Vec<_>>()
+        {
             let has_joined = change.joiner().is_some_and(|node| stay.contains(node));
             let (change, phase) = match change {
                 Change::Join { node, .. } | Change::Replace { by: node, .. }

@@ -134,7 +134,12 @@ pub(crate) fn check_rebuild(
         let is_listed = sets.old.contains(&member.handle) || sets.new.contains(&member.handle);
         is_listed && sets.old.len().min(sets.new.len()) == 1
     });
-    if let slots @ 1.. = BTreeSet::from_iter(single.chain(too_few).chain(nobody)).len() {
+    if let slots @ 1.. = single
+        .chain(too_few)
+        .chain(nobody)
+        .collect::<BTreeSet<_>>()
+        .len()
+    {
         return Err(Rejection::CannotRebuild { node, slots });
     }
     match Spans::of(unfenced(ring, member)) {

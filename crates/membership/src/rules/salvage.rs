@@ -53,7 +53,7 @@ impl RingState {
 
     /// Reverses the moves to `failed` owners. If the source is down too, only the new owner can have the entries.
     fn return_slots(&mut self, transition: &mut TransitionState, failed: &[NodeId]) {
-        let failed = BTreeSet::from_iter(failed.iter().filter_map(|node| self.handle(node)));
+        let failed: BTreeSet<_> = failed.iter().filter_map(|node| self.handle(node)).collect();
         let up = self
             .members
             .values()
@@ -71,7 +71,11 @@ impl RingState {
 
     /// Completes the drains, replacements and removals whose members own no slot any more.
     fn finish_departures(&mut self, transition: &TransitionState) {
-        let owners = BTreeSet::from_iter(self.slots.slots().map(|slot| self.slots.list(slot)[0]));
+        let owners: BTreeSet<_> = self
+            .slots
+            .slots()
+            .map(|slot| self.slots.list(slot)[0])
+            .collect();
         for id in &transition.changes {
             let Some(change) = self.changes.get(id).map(|one| one.change.clone()) else {
                 continue;
@@ -97,7 +101,7 @@ impl RingState {
             let removals = self
                 .open_changes()
                 .filter(|(_, one)| one.removal().is_some_and(|(dead, _)| dead == node));
-            for done in Vec::from_iter(removals.map(|(id, _)| *id).chain([*id])) {
+            for done in removals.map(|(id, _)| *id).chain([*id]).collect::<Vec<_>>() {
                 self.set_phase(done, ChangePhase::Done);
             }
             if let Some(running) = &mut self.transition {
@@ -118,7 +122,7 @@ impl RingState {
             .members
             .values()
             .filter(|one| one.state != MemberState::Draining);
-        let mut unnumbered = BTreeSet::from_iter(active.map(|one| &one.node_id));
+        let mut unnumbered: BTreeSet<_> = active.map(|one| &one.node_id).collect();
         let all = numbered.chain(&former).chain(self.members.keys());
         self.buckets = all
             .filter(|node| unnumbered.remove(node))

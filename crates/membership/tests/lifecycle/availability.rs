@@ -39,7 +39,7 @@ fn three() -> World {
 pub fn run(world: &mut World, ms: u64, fault: impl Fn(&str, &mut Report)) -> Vec<RingCommand> {
     let mut commands = Vec::new();
     for _ in 0..ms / 250 {
-        for node in Vec::from_iter(world.nodes.keys().cloned()) {
+        for node in world.nodes.keys().cloned().collect::<Vec<_>>() {
             if !world.silent.contains(&node) {
                 world.node_adopts(&node);
                 let mut report = world.node_report(&node);
@@ -134,7 +134,7 @@ fn no_slot_fails_over_when_no_successor_would_reach_a_quorum() {
         .into_iter()
         .map(|one| (one.cause, one.recoverable));
     assert_eq!(
-        Vec::from_iter(causes),
+        causes.collect::<Vec<_>>(),
         [(OutageCause::OwnerCutOff, false); 3]
     );
 }
@@ -322,7 +322,7 @@ fn a_replica_that_never_seals_delays_the_failover_of_its_own_slots_only() {
     let ring = world.ring_state();
     let [a, b] = ["a", "b"].map(|node| ring.members[&id(node)].handle);
     let replica_sets = ring.slots.slots().map(|slot| ring.slots.list(slot));
-    let stopped = Vec::from_iter(replica_sets.filter(|set| set[0] == a));
+    let stopped: Vec<_> = replica_sets.filter(|set| set[0] == a).collect();
     assert!(
         !stopped.is_empty() && stopped.iter().all(|set| set.contains(&b)),
         "{stopped:?}"
@@ -341,7 +341,7 @@ fn a_missing_replica_counts_toward_no_write_quorum() {
         }
     });
     let stopped = stopped(&world).into_iter().flat_map(|outage| outage.slots);
-    assert_eq!(BTreeSet::from_iter(stopped), slots);
+    assert_eq!(stopped.collect::<BTreeSet<_>>(), slots);
 }
 
 #[test]

@@ -151,7 +151,7 @@ impl Loaded {
 
 fn replica_sets(table: &SlotTable) -> Vec<Vec<u16>> {
     let set = |slot| {
-        let mut set = Vec::from_iter(table.list(slot).iter().map(|one| one.0));
+        let mut set: Vec<_> = table.list(slot).iter().map(|one| one.0).collect();
         set.sort_unstable();
         set
     };
@@ -228,16 +228,15 @@ fn pinned_owners_are_applied_and_kept_without_moving_other_slots_back() {
     let ring = loaded.ring().clone();
     let a = ring.members[&id("a")].handle;
     let slots = ring.slots.slots();
-    let pinned = Vec::from_iter(
-        slots
-            .filter(|it| ring.slots.list(*it)[1..].contains(&a))
-            .take(20),
-    );
+    let pinned: Vec<_> = slots
+        .filter(|it| ring.slots.list(*it)[1..].contains(&a))
+        .take(20)
+        .collect();
     loaded.pin_owner("a", &pinned);
     loaded.run(10);
     let slots = ring.slots.slots();
     let moved = slots.filter(|it| loaded.ring().slots.list(*it)[0] != ring.slots.list(*it)[0]);
-    assert_eq!(Vec::from_iter(moved), pinned);
+    assert_eq!(moved.collect::<Vec<_>>(), pinned);
 
     loaded.edit = |_, _| {};
     loaded.run(30);

@@ -109,7 +109,7 @@ impl Fleet {
     /// Lets everyone act once, and checks that a round switches only with every entry.
     fn step(&mut self) {
         self.world.now_ms += STEP_MS;
-        for node in Vec::from_iter(self.ring().members.keys().cloned()) {
+        for node in self.ring().members.keys().cloned().collect::<Vec<_>>() {
             if !self.world.silent.contains(&node) {
                 self.report(&node);
             }

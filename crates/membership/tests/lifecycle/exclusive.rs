@@ -146,7 +146,7 @@ impl Ring {
             }
             for order in directive(&self.state, ring, &mut self.reports, node).batches {
                 let slots = order.batch.slots.iter().copied();
-                let stuck = Vec::from_iter(slots.filter(|slot| self.stuck.contains(slot)));
+                let stuck: Vec<_> = slots.filter(|slot| self.stuck.contains(slot)).collect();
                 if !stuck.is_empty() {
                     let answer = self.answer.progress(stuck);
                     report.moves.extend(answer.map(|one| (order.batch.id, one)));
@@ -239,7 +239,11 @@ impl Ring {
         self.until_idle();
         let shares = self.get().shares();
         assert_eq!(
-            Vec::from_iter(self.get().members.keys().map(NodeId::as_str)),
+            self.get()
+                .members
+                .keys()
+                .map(NodeId::as_str)
+                .collect::<Vec<_>>(),
             members
         );
         for node in members {
@@ -639,6 +643,9 @@ fn the_slots_of_a_service_without_a_lease_count_as_unavailable() {
         .set_problem(&id("c"), Some(problem), ring.now_ms);
     ring.round();
     let found = outages(ring.get(), &ring.reports, ring.now_ms);
-    let found = Vec::from_iter(found.iter().map(|one| (one.node.clone(), one.slots.len())));
+    let found: Vec<_> = found
+        .iter()
+        .map(|one| (one.node.clone(), one.slots.len()))
+        .collect();
     assert_eq!(found, [(id("c"), ring.get().shares()[&id("c")].1 as usize)]);
 }

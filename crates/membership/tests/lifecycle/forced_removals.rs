@@ -160,7 +160,7 @@ fn with_two_dead_nodes_the_advice_names_the_one_that_was_not_declared_dead() {
         .iter()
         .filter(|one| one.code() == Code::NodeDeclaredDead);
     assert_eq!(
-        Vec::from_iter(dead.map(|one| one.node.clone())),
+        dead.map(|one| one.node.clone()).collect::<Vec<_>>(),
         [Some(id("b"))]
     );
 }

@@ -545,7 +545,7 @@ fn a_layout_change_on_a_large_ring_moves_one_replica_per_slot_and_keeps_zone_spr
         ring.last_changes.clone_from(&ring.reigns);
     });
     world
-        .found(&Vec::from_iter(ids.iter().map(NodeId::as_str)), false)
+        .found(&ids.iter().map(NodeId::as_str).collect::<Vec<_>>(), false)
         .unwrap();
     world
         .change(Change::Layout {

@@ -216,21 +216,19 @@ fn raw_reads(path: &Path) -> Vec<String> {
             .iter()
             .any(|it| line.contains(it))
     };
-    Vec::from_iter(
-        code.lines()
-            .filter(is_raw)
-            .map(|line| format!("{}: {line}", path.display())),
-    )
+    code.lines()
+        .filter(is_raw)
+        .map(|line| format!("{}: {line}", path.display()))
+        .collect()
 }
 
 #[test]
 fn only_the_table_reads_the_stored_kind_fields() {
     let folders = ["crates/membership/src", "control-plane/src"];
-    let all = Vec::from_iter(
-        folders
-            .iter()
-            .flat_map(|folder| raw_reads(&Path::new(ROOT).join(folder))),
-    );
+    let all: Vec<_> = folders
+        .iter()
+        .flat_map(|folder| raw_reads(&Path::new(ROOT).join(folder)))
+        .collect();
     let (table, others): (Vec<_>, Vec<_>) =
         all.iter().partition(|line| line.contains("rules/modes.rs"));
     assert!(!table.is_empty());

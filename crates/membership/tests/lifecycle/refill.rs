@@ -578,10 +578,10 @@ fn a_new_owner_that_fails_in_the_soak_is_succeeded_by_a_replica_with_all_keys() 
         let (slot, new) = target
             .find(|(slot, new)| ring.slots.list(*slot)[0] != new[0])
             .unwrap();
-        let names = Vec::from_iter(
-            new.iter()
-                .map(|one| ring.by_handle(*one).unwrap().node_id.clone()),
-        );
+        let names: Vec<_> = new
+            .iter()
+            .map(|one| ring.by_handle(*one).unwrap().node_id.clone())
+            .collect();
         entries(&mut world, names[lacking].as_str()).gaps.skipped = [slot].into();
         world.falls_silent(&names[0]);
         let owner = |world: &World| world.ring_state().sets(slot).owner();

@@ -494,7 +494,7 @@ fn a_member_that_is_being_rebuilt_does_not_make_the_loss_of_another_safe() {
     world.silent.clear();
     world.agent_at("a1", "a", 100, "a1").unwrap();
     world.falls_silent(&id("b1"));
-    let slots = BTreeSet::from_iter(world.ring_state().slots.slots());
+    let slots: BTreeSet<_> = world.ring_state().slots.slots().collect();
     run(&mut world, 15_000, |node, report| {
         report
             .untrusted

@@ -26,7 +26,7 @@ fn soaking(level: u32, strategy: Strategy, changes: &str) -> World {
     world.found(&["a", "b", "c", "d"], true).unwrap();
     world.run_to_rest();
     for change in changes.split(", ") {
-        let accepted = match Vec::from_iter(change.split(' '))[..] {
+        let accepted = match change.split(' ').collect::<Vec<_>>()[..] {
             ["join", node] => world.join(node),
             ["drain", node] => world.drain(node),
             ["pin", node] => {
@@ -62,7 +62,9 @@ fn moves(world: &World) -> Vec<(Slot, NodeId, NodeId)> {
     let ring = world.ring_state();
     let name = |handle| ring.by_handle(handle).unwrap().node_id.clone();
     let target = ring.transition.as_ref().unwrap().target.iter();
-    Vec::from_iter(target.map(|(slot, new)| (*slot, name(ring.slots.list(*slot)[0]), name(new[0]))))
+    target
+        .map(|(slot, new)| (*slot, name(ring.slots.list(*slot)[0]), name(new[0])))
+        .collect()
 }
 
 fn owner(world: &World, slot: Slot) -> &NodeId {
@@ -124,8 +126,8 @@ fn a_working_owner_keeps_the_slots_that_their_source_has_lost_and_the_changes_st
             ("replace a x, join y", "bcdxy"),
         ] {
             let moves = moves(&soaking(NEWEST, strategy, changes));
-            let sources = BTreeSet::from_iter(moves.iter().map(|one| &one.1));
-            let victims = BTreeSet::from_iter(moves.iter().map(|one| &one.2));
+            let sources: BTreeSet<_> = moves.iter().map(|one| &one.1).collect();
+            let victims: BTreeSet<_> = moves.iter().map(|one| &one.2).collect();
             let mut salvages = 0;
             for (source, dies) in sources.iter().flat_map(|one| [(one, false), (one, true)]) {
                 for victim in victims.iter().filter(|one| *one != source) {
@@ -143,7 +145,7 @@ fn a_working_owner_keeps_the_slots_that_their_source_has_lost_and_the_changes_st
                         assert_eq!(record.phase, ChangePhase::Done, "{record:?}");
                     }
                     assert_eq!(
-                        String::from_iter(ring.members.keys().map(NodeId::as_str)),
+                        ring.members.keys().map(NodeId::as_str).collect::<String>(),
                         members
                     );
                     assert!(ring.members.keys().all(|node| world.owns(node)));

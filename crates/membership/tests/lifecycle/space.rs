@@ -45,7 +45,7 @@ fn free(nodes: &'static [&'static str], bytes: u64) -> impl Fn(&str, &mut Report
 /// Runs for `seconds`, with `disks` applied to every report.
 fn run(world: &mut World, seconds: u64, disks: impl Fn(&str, &mut Report)) {
     for _ in 0..seconds * 4 {
-        for node in Vec::from_iter(world.nodes.keys().cloned()) {
+        for node in world.nodes.keys().cloned().collect::<Vec<_>>() {
             if !world.silent.contains(&node) {
                 world.node_adopts(&node);
                 let mut report = world.node_report(&node);
@@ -123,7 +123,10 @@ fn a_doubling_needs_room_for_the_halves_that_its_layout_reassigns() {
     };
     let received = after.slots.slots().filter(is_new).count() as u64 * 500;
     assert!(received > 0);
-    let found = Vec::from_iter(found.iter().map(|one| (one.node.as_str(), one.incoming)));
+    let found: Vec<_> = found
+        .iter()
+        .map(|one| (one.node.as_str(), one.incoming))
+        .collect();
     assert_eq!(found, [("a", received)]);
 }
 
@@ -222,6 +225,9 @@ fn slots_keep_their_owners_when_every_node_is_full() {
     run(&mut world, 30, free(&["a", "b", "c", "d"], 0));
     assert_eq!(world.ring_state().epoch, epoch);
     let found = outages(world.ring_state(), &world.reports, world.now_ms);
-    let causes = Vec::from_iter(found.iter().map(|one| (one.cause, one.recoverable)));
+    let causes: Vec<_> = found
+        .iter()
+        .map(|one| (one.cause, one.recoverable))
+        .collect();
     assert_eq!(causes, [(OutageCause::OwnerDiskFull, false); 4]);
 }

@@ -72,7 +72,7 @@ fn declared(rf: u8) -> World {
 /// Imports rows such as `0-7=ab 8-15=bc`, with w as a further member. Returns the notes.
 fn import(world: &mut World, rows: &str, used_slots: u32) -> Result<Vec<String>, Rejection> {
     let rows = (1..).zip(rows.split_whitespace()).map(|(line, row)| {
-        let parts = Vec::from_iter(row.split(['-', '=']));
+        let parts: Vec<_> = row.split(['-', '=']).collect();
         let slot = |at: usize| Slot(parts[at].parse().unwrap());
         Row {
             slots: Spans(vec![(slot(0), slot(1))]),
@@ -84,7 +84,11 @@ fn import(world: &mut World, rows: &str, used_slots: u32) -> Result<Vec<String>,
         rows: rows.collect(),
         used_slots,
     };
-    let members = Vec::from_iter(map.nodes(ring(world))?.into_iter().chain(nodes("w")));
+    let members: Vec<_> = map
+        .nodes(ring(world))?
+        .into_iter()
+        .chain(nodes("w"))
+        .collect();
     let founders = founders(&world.state, &world.ring, &members, &world.reports, 0)?;
     let (command, notes) = map.bootstrap(ring(world), founders, false)?;
     world.propose(command).map(|()| notes)

@@ -111,7 +111,9 @@ fn a_realignment_ends_once_its_dead_new_owner_is_removed() {
         "ring bits=2 rf=2 soak=2000 grace=300\n{}found accept n0 n1 n2\njoin n3 accept\nupgrades\n\
          replication 1 1 1 accept\nweight n0 200\nlayout tokens:8\nrests\nconvert double\n{}\
          leads\ngoes\ndies n2\nwaits\nremove n2",
-        String::from_iter((0..4).map(|at| format!("agent n{at} z1 100\n"))),
+        (0..4)
+            .map(|at| format!("agent n{at} z1 100\n"))
+            .collect::<String>(),
         "goes\n".repeat(7),
     );
     let (mut world, _) = episode::replay(&verb::parse(&script).unwrap(), None);
@@ -126,7 +128,11 @@ fn a_realignment_ends_once_its_dead_new_owner_is_removed() {
 
     let dead = NodeId::new("n2").unwrap();
     let (_, lost) = slots_at_risk(world.ring_state().unwrap(), &dead).unwrap();
-    let lost = Vec::from_iter(lost.slots().map(|slot| slot.to_string())).join("+");
+    let lost = lost
+        .slots()
+        .map(|slot| slot.to_string())
+        .collect::<Vec<_>>()
+        .join("+");
     for line in [&format!("remove n2 empty={lost} stopped=ops"), "rests"] {
         world.step(&Move::parse(line).unwrap());
     }

@@ -200,7 +200,9 @@ fn every_promise_holds_at_the_seal_limit_and_in_concurrent_failovers() {
 #[test]
 #[ignore = "slow"]
 fn a_member_can_be_rebuilt_at_every_step_of_a_transition() {
-    let agents = String::from_iter((0..7).map(|at| format!("agent n{at} z{} 100\n", at % 3 + 1)));
+    let agents: String = (0..7)
+        .map(|at| format!("agent n{at} z{} 100\n", at % 3 + 1))
+        .collect();
     for quorums in ["rf=2 w=2 r=2", "rf=3 w=3 r=2"] {
         for rounds in 0..24 {
             let scenario = format!(
@@ -223,7 +225,7 @@ fn a_member_can_be_rebuilt_at_every_step_of_a_transition() {
 #[test]
 #[ignore = "long(sim)"]
 fn every_promise_holds_when_any_two_nodes_of_a_cache_fail_in_a_soak() {
-    let agents = String::from_iter((0..6).map(|at| format!("agent n{at} z1 100\n")));
+    let agents: String = (0..6).map(|at| format!("agent n{at} z1 100\n")).collect();
     let goes = "goes\n".repeat(12);
     for layout in ["slots", "tokens:8", "jump"] {
         let mut salvages = 0;

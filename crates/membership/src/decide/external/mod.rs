@@ -180,9 +180,10 @@ fn own(
             let is_covered = ring
                 .survey_token()
                 .is_some_and(|token| token.generation >= *generation);
-            Ok(Vec::from_iter(
-                (!is_covered).then(|| super::recovery::begun(reason, *generation)),
-            ))
+            Ok((!is_covered)
+                .then(|| super::recovery::begun(reason, *generation))
+                .into_iter()
+                .collect())
         }
         ExternalCommand::Claim {
             id,
@@ -201,9 +202,10 @@ fn own(
             .map(|_| transition::stop(ring, None)),
         ExternalCommand::End { transition } => transition::end(ring, *transition),
         ExternalCommand::ExpectAudits => Ok(vec![ExternalEvent::AuditsExpected.into()]),
-        ExternalCommand::RenewEpoch { needed } => Ok(Vec::from_iter(
-            (ring.epoch < *needed).then(|| ExternalEvent::EpochRenewed.into()),
-        )),
+        ExternalCommand::RenewEpoch { needed } => Ok((ring.epoch < *needed)
+            .then(|| ExternalEvent::EpochRenewed.into())
+            .into_iter()
+            .collect()),
         ExternalCommand::SetMoveLimit { moves } => transition::set_move_limit(*moves),
         ExternalCommand::EvenOwners if !ring.founded => {
             Err(Rejection::NotFounded { ring: name.clone() })

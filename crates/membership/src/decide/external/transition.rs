@@ -78,7 +78,7 @@ pub(super) fn detour(
     if ring.external.stopping.is_some() || !goals.iter().all(is_valid) {
         return Err(Rejection::StaleTarget);
     }
-    let slots = Vec::from_iter(goals.iter().map(|one| one.slot));
+    let slots: Vec<_> = goals.iter().map(|one| one.slot).collect();
     let mut events = outdate(ring, |one| {
         one.task.precedes_switch() && !one.is_handover && one.overlaps(&slots)
     });

@@ -19,10 +19,10 @@ impl RingState {
                 .unactivated_set(slot)
                 .map(|set| set.as_slice());
             let sets = old.into_iter().chain([self.slots.list(slot)]);
-            let formers = Vec::from_iter(
-                sets.filter(|set| set[1..].contains(&owner))
-                    .map(|set| set[0]),
-            );
+            let formers: Vec<_> = sets
+                .filter(|set| set[1..].contains(&owner))
+                .map(|set| set[0])
+                .collect();
             for former in formers {
                 self.depose(slot, former, owner);
             }

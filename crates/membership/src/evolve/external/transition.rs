@@ -56,7 +56,7 @@ impl RingState {
             .open_changes()
             .filter(|(_, one)| one.phase != ChangePhase::Queued);
         let first_new = self.next_change;
-        for id in Vec::from_iter(running.map(|(id, _)| *id)) {
+        for id in running.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.stop_change(id, aborted.contains(&id), &joined);
         }
         // A queued drain restores the balance by itself.

@@ -72,11 +72,15 @@ fn start_round(ring: &RingState, reports: &mut Reports) -> Option<RingCommand> {
 }
 
 pub(super) fn moves_of(ring: &RingState, plan: &Plan) -> Moves {
-    let permille = BTreeMap::from_iter(plan.nodes.iter().map(|node| {
-        let permille = (u128::from(node.before) * 1_000).checked_div(node.share.into());
-        let permille = u64::try_from(permille.unwrap_or(0)).unwrap_or(u64::MAX);
-        (node.handle, permille)
-    }));
+    let permille: BTreeMap<_, _> = plan
+        .nodes
+        .iter()
+        .map(|node| {
+            let permille = (u128::from(node.before) * 1_000).checked_div(node.share.into());
+            let permille = u64::try_from(permille.unwrap_or(0)).unwrap_or(u64::MAX);
+            (node.handle, permille)
+        })
+        .collect();
     let mut by_pair: BTreeMap<(Handle, Handle), Vec<Slot>> = BTreeMap::new();
     for one in &plan.moves {
         by_pair
@@ -231,15 +235,17 @@ fn with_view<T>(
     work: impl FnOnce(&Ring<'_>) -> T,
 ) -> T {
     let members = ring.members.values().filter(|member| is_seen(member));
-    let nodes = Vec::from_iter(members.map(|member| {
-        let stays = member.state != MemberState::Draining;
-        Node {
-            handle: member.handle,
-            weight: if stays { member.weight.get() } else { 0 },
-            receives: member.state == MemberState::Active
-                && reports.health(ring, member).allows(Purpose::Rebalancing),
-        }
-    }));
+    let nodes: Vec<_> = members
+        .map(|member| {
+            let stays = member.state != MemberState::Draining;
+            Node {
+                handle: member.handle,
+                weight: if stays { member.weight.get() } else { 0 },
+                receives: member.state == MemberState::Active
+                    && reports.health(ring, member).allows(Purpose::Rebalancing),
+            }
+        })
+        .collect();
     work(&Ring {
         table: &ring.slots,
         nodes: &nodes,

@@ -123,7 +123,10 @@ pub(super) fn stop(
         .iter()
         .flat_map(|(slot, new)| [ring.slots.list(*slot)[0], new[0]]);
     let handles: BTreeSet<Handle> = ends.collect();
-    let members = Vec::from_iter(handles.into_iter().filter_map(|one| ring.by_handle(one)));
+    let members: Vec<_> = handles
+        .into_iter()
+        .filter_map(|one| ring.by_handle(one))
+        .collect();
     let yields = !ring.balances_load()
         || matches!(
             reports.wait(ring, now_ms),

@@ -22,7 +22,9 @@ pub(super) fn start(
     now_ms: u64,
 ) -> Vec<HandOver> {
     let running = ring.batches.values();
-    let mut busy = BTreeSet::from_iter(running.flat_map(|one| [&one.owner, &one.successor]));
+    let mut busy: BTreeSet<_> = running
+        .flat_map(|one| [&one.owner, &one.successor])
+        .collect();
     let mut room = MAX_SEALED.saturating_sub(ring.batches.sealed_slots());
     let mut by_pair: BTreeMap<(Handle, Handle), Vec<Slot>> = BTreeMap::new();
     for (slot, new) in &transition.target {
@@ -35,7 +37,7 @@ pub(super) fn start(
         Some(((failures, std::cmp::Reverse(left)), pair, slots))
     };
     // Retries go last. Otherwise the pairs with the most slots left go first, so that the shares stay even.
-    let mut pairs = Vec::from_iter(by_pair.into_iter().filter_map(next));
+    let mut pairs: Vec<_> = by_pair.into_iter().filter_map(next).collect();
     pairs.sort_by_key(|(rank, ..)| *rank);
     let mut steps = Vec::new();
     for (_, (owner, successor), mut slots) in pairs {
@@ -131,15 +133,15 @@ pub(super) fn reassign(state: &State, ring: &RingState, reports: &Reports) -> Op
         .filter(|(_, one)| one.ran_out && ring.capabilities().has_leases);
     let (change, dead) =
         expired.find_map(|(id, one)| Some((*id, ring.handle(one.removal()?.0)?)))?;
-    let mut heirs = Vec::from_iter(
-        ring.members
-            .values()
-            .filter(|one| may_inherit(ring, one.handle)),
-    );
+    let mut heirs: Vec<_> = ring
+        .members
+        .values()
+        .filter(|one| may_inherit(ring, one.handle))
+        .collect();
     if heirs.iter().any(|one| one.state != MemberState::Draining) {
         heirs.retain(|one| one.state != MemberState::Draining);
     }
-    let candidates = Vec::from_iter(heirs.into_iter().map(Candidate::from));
+    let candidates: Vec<_> = heirs.into_iter().map(Candidate::from).collect();
     let placed = balancing::assign(ring, &ring.slots, &candidates, &place::Rules::default());
     let table = placed.ok()?.table;
     let lists = ring.owned_by(dead).map(|slot| SlotChange {

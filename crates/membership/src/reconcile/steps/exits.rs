@@ -34,7 +34,9 @@ pub(super) fn next_step(
 ) -> Option<RingCommand> {
     let held_since_ms = reports.exits.held_since_ms.take();
     let open = ring.open_changes().map(|(_, record)| record);
-    let exits = Vec::from_iter(open.filter_map(|one| Some((&one.phase, ring.exiting(one)?))));
+    let exits: Vec<_> = open
+        .filter_map(|one| Some((&one.phase, ring.exiting(one)?)))
+        .collect();
     let seen = |(_, one): &(_, &Member)| {
         let age_ms = reports.exits.age_ms(&one.node_id, now_ms);
         (one.node_id.clone(), now_ms - age_ms)
@@ -67,7 +69,7 @@ pub(super) fn next_step(
         .partition(|one| reports.is_damped(&one.node_id));
     let skips_damped = !damped.is_empty() && !steady.is_empty();
     let heirs = if steady.is_empty() { damped } else { steady };
-    let heirs = Vec::from_iter(heirs.into_iter().map(Candidate::from));
+    let heirs: Vec<_> = heirs.into_iter().map(Candidate::from).collect();
     if heirs.is_empty() {
         reports.exits.avoided.clear();
     }
@@ -75,7 +77,10 @@ pub(super) fn next_step(
         reports.allows(ring, &member.node_id, Purpose::Switching)
             && ring.owned_by(member.handle).next().is_some()
     };
-    let urgent = Vec::from_iter(exits.iter().filter(|(_, member)| can_move(member)));
+    let urgent: Vec<_> = exits
+        .iter()
+        .filter(|(_, member)| can_move(member))
+        .collect();
     if heirs.is_empty() || urgent.is_empty() {
         return None;
     }
@@ -86,7 +91,10 @@ pub(super) fn next_step(
         changes.retain(|id| ring.exiting(&ring.changes[id]).is_some_and(can_move));
         return evacuate(ring, changes, &heirs).filter(|_| !is_plain);
     };
-    let blockers = Vec::from_iter(unfit.iter().filter(|one| transition.lists(one.handle)));
+    let blockers: Vec<_> = unfit
+        .iter()
+        .filter(|one| transition.lists(one.handle))
+        .collect();
     let waits = urgent
         .iter()
         .any(|(phase, _)| **phase == ChangePhase::Queued);
@@ -114,7 +122,7 @@ pub(super) fn next_step(
     let avoided = blockers
         .iter()
         .map(|one| (one.node_id.clone(), now_ms + AVOID_MS));
-    reports.exits.avoided.extend(Vec::from_iter(avoided));
+    reports.exits.avoided.extend(avoided.collect::<Vec<_>>());
     let transition = transition.id;
     Some(RingCommand::Requeue { transition })
 }
@@ -131,7 +139,11 @@ fn evacuate(ring: &RingState, changes: Vec<ChangeId>, heirs: &[Candidate]) -> Op
     if changes.is_empty() || fold.accepted != changes || !ring.batches.is_empty() {
         return None;
     }
-    let leavers = Vec::from_iter(fold.leavers.iter().filter_map(|node| ring.handle(node)));
+    let leavers: Vec<_> = fold
+        .leavers
+        .iter()
+        .filter_map(|node| ring.handle(node))
+        .collect();
     let placed = balancing::assign(ring, &ring.slots, heirs, &place::Rules::default());
     let table = placed.ok()?.table;
     let owned = ring

@@ -44,7 +44,10 @@ pub(super) fn next_step(
     // At feature level 1, such a handover is rejected during a pause, and for most moving slots.
     let restricted = !fences && !state.rules().concurrent_batches;
     let fleet = Fleet::of(ring, reports, now_ms);
-    let mut pairs = Vec::from_iter(takeovers(ring, reports, &fleet).by_pair);
+    let mut pairs: Vec<_> = takeovers(ring, reports, &fleet)
+        .by_pair
+        .into_iter()
+        .collect();
     pairs.sort_by_key(|((owner, successor), slots)| {
         let owner = ring.by_handle(*owner).map(|member| &member.node_id);
         (owner, Reverse((slots.len(), *successor)))

@@ -53,7 +53,7 @@ fn keep_refills(
     refilling: &mut BTreeSet<Handle>,
     handovers: &mut Vec<(Slot, Handle)>,
 ) {
-    let successors = BTreeSet::from_iter(handovers.iter().map(|(_, successor)| *successor));
+    let successors: BTreeSet<_> = handovers.iter().map(|(_, successor)| *successor).collect();
     let owners = ring
         .slots
         .slots()

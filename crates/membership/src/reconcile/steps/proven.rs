@@ -53,7 +53,9 @@ pub(crate) fn gather(
     let barrier = cache::barrier(state, ring, transition, hits);
     let session = transition.session();
     let mut nodes = Vec::new();
-    let mut gaps = Vec::from_iter(unknown_joiners::gap(ring, transition, reports));
+    let mut gaps: Vec<_> = unknown_joiners::gap(ring, transition, reports)
+        .into_iter()
+        .collect();
     for (node, required) in &barrier.nodes {
         let mut gap = |what| {
             gaps.push(Gap {

@@ -104,13 +104,16 @@ pub(super) fn start_for(
     ring: &RingState,
     targets: BTreeMap<Handle, Vec<Slot>>,
 ) -> Option<RingCommand> {
-    let losses = BTreeMap::from_iter(targets.into_iter().filter_map(|(member, slots)| {
-        let node = &ring.by_handle(member)?.node_id;
-        // The ID stays, because this answers no reported loss.
-        let id = ring.refills.recorded.get(node).copied().unwrap_or(0);
-        let slots = Spans::of(slots);
-        Some((node.clone(), Loss { id, slots }))
-    }));
+    let losses: BTreeMap<_, _> = targets
+        .into_iter()
+        .filter_map(|(member, slots)| {
+            let node = &ring.by_handle(member)?.node_id;
+            // The ID stays, because this answers no reported loss.
+            let id = ring.refills.recorded.get(node).copied().unwrap_or(0);
+            let slots = Spans::of(slots);
+            Some((node.clone(), Loss { id, slots }))
+        })
+        .collect();
     (!losses.is_empty()).then(|| start_with(losses))
 }
 

@@ -84,7 +84,7 @@ pub(super) fn split(
     });
     let changes = changes.flat_map(|(slots, next)| slots.iter().map(move |slot| (*slot, next)));
     let waiting = lacking(ring, reports, changes);
-    let held = BTreeSet::from_iter(waiting.values().flatten());
+    let held: BTreeSet<_> = waiting.values().flatten().collect();
     batches.retain_mut(|batch| match batch {
         HandOver::Begin { slots, .. } => {
             slots.retain(|slot| !held.contains(slot));

@@ -26,7 +26,7 @@ pub(super) fn is_needed(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
         .target
         .iter()
         .filter(|(_, new)| !has_failed(fleet, new[0]));
-    let sources = BTreeSet::from_iter(served.map(|(slot, _)| ring.slots.list(*slot)[0]));
+    let sources: BTreeSet<_> = served.map(|(slot, _)| ring.slots.list(*slot)[0]).collect();
     let mut sources = sources.into_iter().filter_map(|handle| fleet.get(handle));
     sources.any(|source| {
         !source.allows(Purpose::Restoring)

@@ -83,8 +83,8 @@ pub(super) fn owners_by_count(
             .owner()
             .is_some_and(|one| takers.contains(&one))
     });
-    let pinned = BTreeSet::from_iter(ring.rules().owners.iter().map(|pin| pin.slot));
-    let fixed = BTreeSet::from_iter(kept.difference(&pinned).chain(fixed).copied());
+    let pinned: BTreeSet<_> = ring.rules().owners.iter().map(|pin| pin.slot).collect();
+    let fixed: BTreeSet<_> = kept.difference(&pinned).chain(fixed).copied().collect();
     let preferred = &mut reports.preferred_owners;
     let mut handovers = even_among(ring, preferred, &fixed, |handle| takers.contains(&handle));
     handovers.retain(|(slot, _)| !fixed.contains(slot));

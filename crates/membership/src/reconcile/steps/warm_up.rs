@@ -132,7 +132,9 @@ pub(super) fn record_late(
     if !applies(ring, reports) || !state.rules().counts_drops {
         return None;
     }
-    let reported = BTreeSet::from_iter(losses(ring, reports).map(|it| TransitionId(it.session.0)));
+    let reported: BTreeSet<_> = losses(ring, reports)
+        .map(|it| TransitionId(it.session.0))
+        .collect();
     let mut ended = reported.into_iter().filter(|id| ring.running(*id).is_err());
     ended.find_map(|id| recount(ring, id, reports))
 }

@@ -170,7 +170,7 @@ fn salvage<'a>(surveys: &Surveys<'a>, slot: Slot) -> Placed<'a> {
     };
     Placed {
         slot,
-        set: Vec::from_iter(node),
+        set: node.into_iter().collect(),
         loss: Some(loss),
     }
 }

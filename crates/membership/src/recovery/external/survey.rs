@@ -188,10 +188,12 @@ impl<'a> Surveys<'a> {
         let missing = nodes
             .into_iter()
             .filter(|(node, _)| !self.by_node.contains_key(node) && !self.absent.contains(node));
-        let mut names = Vec::from_iter(missing.map(|(node, address)| match address {
-            Some(address) => format!("{node} at {address}"),
-            None => node.to_string(),
-        }));
+        let mut names: Vec<_> = missing
+            .map(|(node, address)| match address {
+                Some(address) => format!("{node} at {address}"),
+                None => node.to_string(),
+            })
+            .collect();
         if names.is_empty() {
             return Ok(());
         }

@@ -37,11 +37,10 @@ fn a_drain_moves_every_slot_but_the_stuck_ones_and_names_those_that_are_busy() {
         let mut ring = Ring::new();
         let a = ring.get().members[&id("a")].handle;
         let left = |ring: &RingState| {
-            Vec::from_iter(
-                ring.slots
-                    .slots()
-                    .filter(|slot| ring.slots.list(*slot) == [a]),
-            )
+            ring.slots
+                .slots()
+                .filter(|slot| ring.slots.list(*slot) == [a])
+                .collect::<Vec<_>>()
         };
         let owned = left(ring.get());
         let stuck = [owned[0], owned[1], owned[9]];
@@ -55,7 +54,7 @@ fn a_drain_moves_every_slot_but_the_stuck_ones_and_names_those_that_are_busy() {
         }
         let found = conditions(&ring.state, ring.get(), &ring.reports, ring.now_ms);
         let busy = found.iter().filter(|one| one.code() == Code::SlotsBusy);
-        let named = Vec::from_iter(busy.flat_map(|one| one.slots.slots()));
+        let named: Vec<_> = busy.flat_map(|one| one.slots.slots()).collect();
         let expected = if answer == Answer::Failure {
             &[][..]
         } else {

@@ -263,7 +263,7 @@ fn a_recovery_drops_open_work_and_retains_other_copies() {
         .values()
         .map(|one| format!("{} {}", one.node_id, one.state));
     assert_eq!(
-        Vec::from_iter(members),
+        members.collect::<Vec<_>>(),
         ["a draining", "w active", "x active"]
     );
     assert!(ring.roster.keys().eq(&nodes("abdwx")));

@@ -154,7 +154,7 @@ impl Invariants {
 fn same_placement(old: &RingState, ring: &RingState) {
     let before = old.full_table();
     for slot in ring.slots.slots() {
-        let placed = BTreeSet::from_iter(before.list(slot).iter().copied());
+        let placed: BTreeSet<_> = before.list(slot).iter().copied().collect();
         let written = BTreeSet::from_iter(ring.sets(slot).write_set());
         assert_eq!(
             placed, written,

@@ -65,7 +65,7 @@ fn round(base_layout_epoch: Epoch, transfers: Vec<Transfer>) -> RingCommand {
 
 /// A move of one slot from its owner, usually to another replica if it has any. Pinned slots are favored.
 fn transfer(ring: &RingState, rng: &mut Rng) -> Option<Transfer> {
-    let pinned = Vec::from_iter(ring.pins.iter().map(|(slot, ..)| slot));
+    let pinned: Vec<_> = ring.pins.iter().map(|(slot, ..)| slot).collect();
     let slot = match rng.choice(pinned) {
         Some(slot) if rng.u8(..5) == 0 => slot,
         _ => Slot(rng.u32(..ring.slots.slot_count() as u32)),

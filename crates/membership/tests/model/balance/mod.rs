@@ -27,7 +27,10 @@ fn every_promise_holds_with_the_balancer_on() {
     let (coverage, _) = play_until(seed, FIRST_WITH_BALANCER, steps);
     let seen = &coverage.balancer;
     println!("with the balancer, {}: {seen:#?}", coverage.sum());
-    let missing = Vec::from_iter(ROWS.split(", ").filter(|row| !seen.contains_key(*row)));
+    let missing: Vec<_> = ROWS
+        .split(", ")
+        .filter(|row| !seen.contains_key(*row))
+        .collect();
     // A short run with another seed may miss a row.
     assert!(
         missing.is_empty() || (seed != 1 && steps == STEPS),

@@ -46,7 +46,7 @@ pub struct Traffic {
 fn owned(ring: &RingState, node: &NodeId) -> Vec<Slot> {
     let handle = ring.members.get(node).map(|member| member.handle);
     let owns = |slot: &Slot| ring.slots.list(*slot).first().copied() == handle;
-    Vec::from_iter(ring.slots.slots().filter(owns))
+    ring.slots.slots().filter(owns).collect()
 }
 
 impl Traffic {
@@ -96,7 +96,7 @@ fn sample(ring: &RingState, node: &NodeId, hot: &BTreeSet<Slot>) -> Sample {
         true => (slot, HOT_REQUESTS),
         false => (slot, COLD_REQUESTS),
     };
-    let slots = Vec::from_iter(owned(ring, node).into_iter().map(cost));
+    let slots: Vec<_> = owned(ring, node).into_iter().map(cost).collect();
     let requests: u64 = slots.iter().map(|(_, requests)| requests).sum();
     Sample {
         window_ms: SAMPLE_MS,

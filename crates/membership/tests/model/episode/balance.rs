@@ -84,7 +84,12 @@ impl Episode {
     fn calms_down(&mut self) {
         self.run_line("rests");
         let plans = self.world.ring_state().map(|ring| ring.plans.keys());
-        for plan in Vec::from_iter(plans.into_iter().flatten().map(|id| id.0)) {
+        for plan in plans
+            .into_iter()
+            .flatten()
+            .map(|id| id.0)
+            .collect::<Vec<_>>()
+        {
             self.run_line(&format!("drops-plan {plan}"));
         }
         if self.is(|ring| !ring.config.strategy.is_slots()) {

@@ -75,7 +75,7 @@ impl Episode {
 
     /// Between two and four nodes, in random order.
     fn some_nodes(&mut self) -> Vec<String> {
-        let mut nodes = Vec::from_iter((0..NODES).map(|at| format!("n{at}")));
+        let mut nodes: Vec<_> = (0..NODES).map(|at| format!("n{at}")).collect();
         self.rng.shuffle(&mut nodes);
         nodes.truncate(self.rng.usize(2..=4));
         nodes

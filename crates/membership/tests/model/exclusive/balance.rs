@@ -216,7 +216,7 @@ pub fn after_entry(world: &mut World, before: &RingState, command: &RingCommand)
         "BALANCE: the transition rolls back"
     );
     let has_moved = |slot: &Slot| before.slots.list(*slot) != ring.slots.list(*slot);
-    let moved = Vec::from_iter(ring.slots.slots().filter(has_moved));
+    let moved: Vec<_> = ring.slots.slots().filter(has_moved).collect();
     for slot in &moved {
         let planned = transition.target.get(slot).map(|list| list[0]);
         assert!(

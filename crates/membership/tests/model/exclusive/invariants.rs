@@ -206,7 +206,7 @@ fn withdraw_a_removal_without_heirs(world: &mut World) {
         .changes
         .iter()
         .filter(|(_, one)| one.ran_out && one.removal().is_some());
-    for change in Vec::from_iter(expired.map(|(id, _)| *id)) {
+    for change in expired.map(|(id, _)| *id).collect::<Vec<_>>() {
         let _ = world.propose(RingCommand::Abort { change });
     }
 }

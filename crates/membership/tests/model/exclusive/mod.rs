@@ -74,7 +74,10 @@ fn play(
 }
 
 fn assert_reached(seen: &BTreeMap<String, u64>, rows: &str) {
-    let missing = Vec::from_iter(rows.split(", ").filter(|row| !seen.contains_key(*row)));
+    let missing: Vec<_> = rows
+        .split(", ")
+        .filter(|row| !seen.contains_key(*row))
+        .collect();
     assert!(missing.is_empty(), "never reached: {missing:?}");
 }
 

@@ -169,7 +169,7 @@ pub fn change(world: &mut World) {
 fn declare_dead(world: &mut World) {
     let members = world.ring().members.values();
     let down = members.filter(|member| member.availability == Availability::Down);
-    let down = Vec::from_iter(down.map(|member| member.node_id.clone()));
+    let down: Vec<_> = down.map(|member| member.node_id.clone()).collect();
     let Some(node) = world.rng.choice(down) else {
         return;
     };
@@ -197,7 +197,7 @@ fn abort(world: &mut World) {
         .changes
         .iter()
         .filter(|(_, one)| !one.phase.ended());
-    let open = Vec::from_iter(open.map(|(id, _)| *id));
+    let open: Vec<_> = open.map(|(id, _)| *id).collect();
     if let Some(change) = world.rng.choice(open) {
         let _ = world.propose(RingCommand::Abort { change });
     }

@@ -45,7 +45,7 @@ fn held_view(world: &World, ring: &RingState) -> HeldView {
 /// Epochs that no node has are lost. The operator waits for every member, so this does nothing if one cannot report.
 pub fn restore(world: &mut World) {
     let mut restored = world.backup.clone().restored(world.now_ms);
-    let reports = Vec::from_iter(world.nodes.iter().map(report));
+    let reports: Vec<_> = world.nodes.iter().map(report).collect();
     let view = newest(&restored, &world.ring, &reports).map(|source| {
         let node = &world.nodes[world.index(&source.hello.registration.node)];
         held_view(world, node.sidecar.disk.view.as_ref().unwrap())

@@ -235,11 +235,15 @@ impl Sidecar {
                 return Some((hook, Some((order.batch.id, positions))));
             }
         }
-        let lost = Vec::from_iter(view.slots.slots().filter(|slot| {
-            !is_known(*slot, Known::Absent)
-                && !self.owns(view, *slot)
-                && !self.is_incoming(view, *slot)
-        }));
+        let lost: Vec<_> = view
+            .slots
+            .slots()
+            .filter(|slot| {
+                !is_known(*slot, Known::Absent)
+                    && !self.owns(view, *slot)
+                    && !self.is_incoming(view, *slot)
+            })
+            .collect();
         if !lost.is_empty() {
             return Some((Hook::Lost(lost), None));
         }
@@ -343,7 +347,7 @@ impl Sidecar {
         if previous.is_none_or(|one| one.instance != session.instance) {
             self.known.clear();
             let running = self.orders.iter().map(|order| order.batch.id);
-            let called = Vec::from_iter(running.filter(|id| self.called.contains(id)));
+            let called: Vec<_> = running.filter(|id| self.called.contains(id)).collect();
             called.into_iter().for_each(|batch| self.fail(batch));
         }
         self.known

@@ -141,7 +141,7 @@ impl World {
             world.nodes.push(node);
             world.connect(number as usize);
         }
-        let first = Vec::from_iter(world.nodes[..3].iter().map(Node::id));
+        let first: Vec<_> = world.nodes[..3].iter().map(Node::id).collect();
         let first = founders(&world.state, &world.ring, &first, &world.reports, 0).unwrap();
         world
             .propose(bootstrap_command(world.ring(), first, true).unwrap())
@@ -206,11 +206,14 @@ impl World {
         let running = before.transition.as_ref();
         let rolls_back = running.is_some_and(|one| one.step == Step::FlippingBack);
         let rows = match command {
-            RingCommand::HandOvers(steps) => Vec::from_iter(steps.iter().map(|step| match step {
-                HandOver::Begin { .. } => ("Begin", true),
-                HandOver::Commit { .. } => ("Commit", true),
-                _ => ("batch abort", true),
-            })),
+            RingCommand::HandOvers(steps) => steps
+                .iter()
+                .map(|step| match step {
+                    HandOver::Begin { .. } => ("Begin", true),
+                    HandOver::Commit { .. } => ("Commit", true),
+                    _ => ("batch abort", true),
+                })
+                .collect::<Vec<_>>(),
             RingCommand::Advance { from_step, .. } => {
                 vec![("finished rollback", *from_step == Step::FlippingBack)]
             }
@@ -442,7 +445,7 @@ impl World {
         }
         invariants::one_service_per_slot(self);
         if service_runs {
-            for (slot, term) in Vec::from_iter(self.nodes[at].service.serving(now_ms)) {
+            for (slot, term) in self.nodes[at].service.serving(now_ms).collect::<Vec<_>>() {
                 if self.is_healed || self.one_in(4) {
                     invariants::increment(self, at, slot, term);
                 }

@@ -83,7 +83,7 @@ fn skewed() -> (World, Vec<u64>) {
             50 * MIB
         }
     };
-    let bytes = Vec::from_iter(world.slots().map(size));
+    let bytes: Vec<_> = world.slots().map(size).collect();
     world.set_balance(Mode::On).unwrap();
     (world, bytes)
 }
@@ -148,12 +148,11 @@ fn nothing_moves_on_sizes_that_are_old_or_predate_the_last_round() {
 #[test]
 fn pinned_slots_stay() {
     let (mut world, bytes) = skewed();
-    let heavy = Vec::from_iter(
-        world
-            .slots()
-            .filter(|slot| world.replicas(*slot) == [id("n0")])
-            .take(13),
-    );
+    let heavy: Vec<_> = world
+        .slots()
+        .filter(|slot| world.replicas(*slot) == [id("n0")])
+        .take(13)
+        .collect();
     let slots = Spans::of(heavy.iter().copied().map(Slot));
     world
         .change(Change::Pin {

@@ -17,7 +17,12 @@ fn state(world: &World, node: &NodeId) -> Option<MemberState> {
 }
 
 fn is_balanced(world: &World) -> bool {
-    let owned = Vec::from_iter(world.ring().shares().into_values().map(|(_, owned)| owned));
+    let owned: Vec<_> = world
+        .ring()
+        .shares()
+        .into_values()
+        .map(|(_, owned)| owned)
+        .collect();
     owned.iter().max().unwrap() - owned.iter().min().unwrap() <= 1
 }
 

@@ -41,7 +41,11 @@ fn a_report_from_before_a_restore_cannot_match_a_reused_epoch() {
     let (backup, set) = (world.state.clone(), world.replicas(0));
     let recover = |world: &mut World| {
         world.restore(&backup);
-        let surveys = Vec::from_iter(world.survivors().iter().map(|node| world.survey(node)));
+        let surveys: Vec<_> = world
+            .survivors()
+            .iter()
+            .map(|node| world.survey(node))
+            .collect();
         world.adopt(&surveys);
         world.work(None);
     };
@@ -139,12 +143,11 @@ fn an_activation_does_not_wait_for_a_new_owner_that_is_down() {
 /// A member is cut off while its slots get other owners. Returns every member's survey, and those slots.
 fn deposed(rf: u8, cut_off: &NodeId, is_reported: bool) -> (World, Vec<Survey>, Vec<u32>) {
     let mut world = World::serving(rf, rf.into());
-    let sets = Vec::from_iter(world.slots().map(|slot| world.replicas(slot)));
-    let slots = Vec::from_iter(
-        world
-            .slots()
-            .filter(|slot| world.replicas(*slot)[0] == *cut_off),
-    );
+    let sets: Vec<_> = world.slots().map(|slot| world.replicas(slot)).collect();
+    let slots: Vec<_> = world
+        .slots()
+        .filter(|slot| world.replicas(*slot)[0] == *cut_off)
+        .collect();
     assert!(world.elect_successors(cut_off));
     if is_reported {
         world.report_owners();
@@ -153,7 +156,11 @@ fn deposed(rf: u8, cut_off: &NodeId, is_reported: bool) -> (World, Vec<Survey>, 
     world
         .external(ExternalCommand::Recover { reason, generation })
         .unwrap();
-    let mut surveys = Vec::from_iter(world.survivors().iter().map(|node| world.survey(node)));
+    let mut surveys: Vec<_> = world
+        .survivors()
+        .iter()
+        .map(|node| world.survey(node))
+        .collect();
     let outdated = surveys.iter_mut().find(|it| it.node == *cut_off).unwrap();
     for (record, set) in outdated.records.iter_mut().zip(sets) {
         record.replicas = set;
@@ -205,7 +212,10 @@ fn two_replicas_that_both_claim_a_slot_are_not_believed() {
 fn check_successors_win(rf: u8, is_reported: bool) {
     for cut_off in (0..rf).map(|at| id(&format!("n{at}"))) {
         let (mut world, surveys, slots) = deposed(rf, &cut_off, is_reported);
-        let elected = Vec::from_iter(slots.iter().map(|slot| id(&world.nodes.replicas(*slot)[0])));
+        let elected: Vec<_> = slots
+            .iter()
+            .map(|slot| id(&world.nodes.replicas(*slot)[0]))
+            .collect();
         let rebuilt = rebuild(&world.state, &world.ring, &surveys, &[]).unwrap();
         assert!(!slots.iter().any(|slot| rebuilt.lost.contains(Slot(*slot))));
         let commands = rebuilt.adopt(None, &rebuilt.lost).unwrap();

@@ -77,8 +77,11 @@ impl Episode {
                 drop(take(&mut self.random, &mut self.repeats).map(|it| self.world.deliver(&it)))
             }
             27..32 => {
-                let bytes =
-                    Vec::from_iter(self.world.slots().map(|slot| u64::from(slot % 5 + 1) << 26));
+                let bytes: Vec<_> = self
+                    .world
+                    .slots()
+                    .map(|slot| u64::from(slot % 5 + 1) << 26)
+                    .collect();
                 self.world.report_sizes(&bytes, Some(1 << 40));
             }
             _ => {}
@@ -102,11 +105,10 @@ impl Episode {
             .external
             .running()
             .flat_map(|(_, one)| &one.slots);
-        let mut slots = Vec::from_iter(
-            moves
-                .map(|slot| slot.0)
-                .chain(self.reporters.iter().map(Reporter::slot)),
-        );
+        let mut slots: Vec<_> = moves
+            .map(|slot| slot.0)
+            .chain(self.reporters.iter().map(Reporter::slot))
+            .collect();
         slots.push(random.u32(world.slots()));
         let slot = random.choice(slots).unwrap();
         if let Some(node) = random.choice(world.nodes.replicas(slot)).cloned()
@@ -236,7 +238,7 @@ impl Episode {
             .changes
             .iter()
             .filter(|(_, one)| !one.phase.ended());
-        let open = Vec::from_iter(open.map(|(id, _)| *id));
+        let open: Vec<_> = open.map(|(id, _)| *id).collect();
         match self.random.u8(..32) {
             0..11 if open.len() < 4 => {
                 let change = self.draw_change();
@@ -474,11 +476,10 @@ fn every_promise_holds_on_external_rings() {
     let tasks = "copy catch_up fence unfence activate cancel delete".split(' ');
     let endings =
         tasks.flat_map(|task| ["Failed", "Expired", "is late"].map(|how| format!("{task} {how}")));
-    let missing = Vec::from_iter(
-        named
-            .map(str::to_owned)
-            .chain(endings)
-            .filter(|case| !seen.contains(case)),
-    );
+    let missing: Vec<_> = named
+        .map(str::to_owned)
+        .chain(endings)
+        .filter(|case| !seen.contains(case))
+        .collect();
     assert!(missing.is_empty(), "never reached: {missing:?}");
 }

@@ -106,13 +106,12 @@ fn moves_that_keep_failing_are_reported_steadily_and_delay_no_other_move() {
         let mut world = World::serving(1, 1);
         let (joiner, _) = world.join_new();
         world.lead(0);
-        let blocked = Vec::from_iter(
-            world
-                .ring()
-                .external
-                .running()
-                .map(|(_, one)| one.slots[0].0),
-        );
+        let blocked: Vec<_> = world
+            .ring()
+            .external
+            .running()
+            .map(|(_, one)| one.slots[0].0)
+            .collect();
         assert_eq!(blocked.len(), CONCURRENT_MOVES);
         work_except(&mut world, task, &blocked, |_| {});
         assert_eq!(world.ring().owned_count(&joiner), 4, "{task}");
@@ -120,7 +119,7 @@ fn moves_that_keep_failing_are_reported_steadily_and_delay_no_other_move() {
             let found = conditions(&world.state, world.ring(), &world.reports, world.now_ms);
             let failing = found.iter().filter(|one| one.code() == Code::MoveFailing);
             assert_eq!(
-                Vec::from_iter(failing.map(|one| one.slot_count)),
+                failing.map(|one| one.slot_count).collect::<Vec<_>>(),
                 [4],
                 "{task}"
             );
@@ -134,7 +133,7 @@ fn copies_that_all_failed_start_again_four_at_a_time() {
     let mut world = World::serving(1, 1);
     let replacement = world.replacement(&id("n0"), false);
     world.change(replacement).unwrap();
-    let all = Vec::from_iter(world.slots());
+    let all: Vec<_> = world.slots().collect();
     work_except(&mut world, Task::Copy, &all, |_| {});
     assert_eq!(world.ring().external.running().count(), 12);
     world.lead(DEFAULT_LEASE_MS);
@@ -374,7 +373,7 @@ fn a_restore_from_an_old_backup_recovers_the_true_map() {
         world.change(drain(&id("n0"))).unwrap();
         let late = world.reach(task);
         world.perform(&late).unwrap();
-        let map = Vec::from_iter(world.slots().map(|slot| world.replicas(slot)));
+        let map: Vec<_> = world.slots().map(|slot| world.replicas(slot)).collect();
 
         world.restore(&backup);
         assert!(world.ring().is_behind(token(late.task.token)));
@@ -382,7 +381,11 @@ fn a_restore_from_an_old_backup_recovers_the_true_map() {
             world.report(&late, Ok(())),
             Err(Rejection::Recovering { .. })
         ));
-        let surveys = Vec::from_iter(world.survivors().iter().map(|node| world.survey(node)));
+        let surveys: Vec<_> = world
+            .survivors()
+            .iter()
+            .map(|node| world.survey(node))
+            .collect();
         assert!(world.perform(&late).is_err(), "{task}");
         world.adopt(&surveys);
         assert!(

@@ -240,7 +240,11 @@ pub fn is_idle(ring: &RingState) -> bool {
 
 pub fn check_settled(world: &mut World) {
     let ring = world.ring();
-    let open = Vec::from_iter(ring.changes.iter().filter(|(_, one)| !one.phase.ended()));
+    let open: Vec<_> = ring
+        .changes
+        .iter()
+        .filter(|(_, one)| !one.phase.ended())
+        .collect();
     assert!(
         is_idle(ring),
         "NEVER-STUCK: {:?}\n{open:?}\n{:?}\n{:?}",

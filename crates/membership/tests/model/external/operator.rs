@@ -270,7 +270,7 @@ impl World {
     }
 
     pub fn adopt(&mut self, surveys: &[Survey]) {
-        let absent = Vec::from_iter(self.lost.iter().cloned());
+        let absent: Vec<_> = self.lost.iter().cloned().collect();
         let rebuilt = rebuild(&self.state, &self.ring, surveys, &absent).unwrap();
         assert!(
             rebuilt.lost.is_empty() || !absent.is_empty(),

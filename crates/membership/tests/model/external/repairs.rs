@@ -62,7 +62,11 @@ fn replicas_that_a_recovery_has_dropped_are_restored_while_a_member_is_down() {
     world
         .external(ExternalCommand::Recover { reason, generation })
         .unwrap();
-    let surveys = Vec::from_iter(world.survivors().iter().map(|node| world.survey(node)));
+    let surveys: Vec<_> = world
+        .survivors()
+        .iter()
+        .map(|node| world.survey(node))
+        .collect();
     world.adopt(&surveys);
     world.work(None);
     world.fail_over(&id("n3"));

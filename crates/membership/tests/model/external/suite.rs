@@ -200,7 +200,7 @@ impl World {
             .reports
             .movers
             .waits(&self.state, self.ring(), self.now_ms);
-        let mut waits = Vec::from_iter(all.filter(|it| it.1.task == task).map(|it| it.2));
+        let mut waits: Vec<_> = all.filter(|it| it.1.task == task).map(|it| it.2).collect();
         waits.dedup();
         waits
     }

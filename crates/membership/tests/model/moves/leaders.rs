@@ -299,7 +299,7 @@ fn settles_vouches(world: &mut World) {
         let peers = node.outage.vouches.keys();
         peers.map(|peer| (id.clone(), peer.clone()))
     });
-    for (id, peer) in Vec::from_iter(pairs) {
+    for (id, peer) in pairs.collect::<Vec<_>>() {
         if world.nodes.get(&peer).is_some_and(|peer| peer.runs) {
             world.asks_peer(&id, &peer);
         } else if let Some(node) = world.nodes.get_mut(&id) {

@@ -111,7 +111,7 @@ pub const VERBS: &[Verb] = &[
         act: |world, _| {
             let vouches = world.nodes.values_mut();
             let vouches = vouches.flat_map(|node| std::mem::take(&mut node.outage.vouches));
-            for (peer, _) in Vec::from_iter(vouches) {
+            for (peer, _) in vouches.collect::<Vec<_>>() {
                 let peer = world.nodes.get_mut(&peer);
                 if let Some(peer) = peer.filter(|peer| peer.outage.resumed.is_some()) {
                     peer.forget();

@@ -184,7 +184,11 @@ fn preserved(ring: &RingState) -> impl PartialEq + std::fmt::Debug {
         ring.transition
             .as_ref()
             .map(|one| (one.id, one.step, &one.target, &one.afterwards)),
-        Vec::from_iter(open.map(|(id, record)| (id, &record.change, &record.phase))),
-        Vec::from_iter(ring.members.keys().map(|node| ring.retained_by(node))),
+        open.map(|(id, record)| (id, &record.change, &record.phase))
+            .collect::<Vec<_>>(),
+        ring.members
+            .keys()
+            .map(|node| ring.retained_by(node))
+            .collect::<Vec<_>>(),
     )
 }

@@ -33,7 +33,7 @@ fn every_promise_holds_through_outages() {
     let (coverage, _) = play_until(seed, FIRST_WITH_OUTAGES, steps);
     let seen = &coverage.outages;
     println!("with outages, {}: {seen:#?}", coverage.sum());
-    let missing = Vec::from_iter(ROWS.iter().filter(|row| !seen.contains_key(*row)));
+    let missing: Vec<_> = ROWS.iter().filter(|row| !seen.contains_key(*row)).collect();
     // A short run with another seed may miss a row.
     assert!(
         missing.is_empty() || (seed != 1 && steps == STEPS),
@@ -55,9 +55,10 @@ fn ring(members: usize, settings: &str) -> World {
 
 fn ring_at(level: u32, members: usize, settings: &str) -> World {
     let mut world = World::new();
-    let agents =
-        String::from_iter((0..=members).map(|at| format!("agent n{at} z{} 100\n", at % 3)));
-    let names = String::from_iter((0..members).map(|at| format!(" n{at}")));
+    let agents: String = (0..=members)
+        .map(|at| format!("agent n{at} z{} 100\n", at % 3))
+        .collect();
+    let names: String = (0..members).map(|at| format!(" n{at}")).collect();
     let script = format!(
         "keeps-views\nupgrades {level}\nring {settings} bits=3 soak=300 grace=300\n{agents}\
          found accept{names}\ngoes\ngoes\ngoes\nfollows n0"
@@ -232,7 +233,7 @@ fn a_replica_that_was_declared_stopped_does_not_complete_the_quorum_of_a_deposed
 fn the_former_replicas_of_a_slot_that_restarted_empty_do_not_resume_among_themselves() {
     let world = &mut ring(6, "rf=3");
     let (slot, set) = replicas(world);
-    let all = Vec::from_iter(set.iter().map(NodeId::as_str)).join(" ");
+    let all = set.iter().map(NodeId::as_str).collect::<Vec<_>>().join(" ");
     set.iter()
         .for_each(|node| play(world, &format!("dies {node}")));
     play(world, "waits\nleads");
@@ -281,7 +282,7 @@ fn a_member_that_vouched_for_all_replicas_does_not_restart_their_slot_while_they
     // With two slots on six nodes, no failover of another slot delays the restart.
     let world = &mut ring(6, "rf=3 bits=1");
     let (slot, set) = replicas(world);
-    let all = Vec::from_iter(set.iter().map(NodeId::as_str)).join(" ");
+    let all = set.iter().map(NodeId::as_str).collect::<Vec<_>>().join(" ");
     set.iter()
         .for_each(|node| play(world, &format!("dies {node}")));
     // The others hear nothing more from the moment that the leader marks the replicas down.
@@ -293,7 +294,12 @@ fn a_member_that_vouched_for_all_replicas_does_not_restart_their_slot_while_they
     assert!(world.ring_state().unwrap().begun_empty.contains_key(&slot));
     play(world, &format!("reboots {all}\nconfer"));
     assert!(has_resumed(world, &set[0], slot));
-    let others = Vec::from_iter(world.nodes.keys().filter(|id| !set.contains(id)).cloned());
+    let others: Vec<_> = world
+        .nodes
+        .keys()
+        .filter(|id| !set.contains(id))
+        .cloned()
+        .collect();
     others
         .iter()
         .for_each(|node| play(world, &format!("link {node}")));
@@ -435,7 +441,8 @@ fn no_slot_resumes_under_a_view_that_a_member_knows_to_be_outdated_or_forked() {
         (other, &newer, false),
         (&set[1], &forked, false),
     ] {
-        let mut statements = BTreeMap::from_iter(set.iter().map(|id| (id.clone(), same.clone())));
+        let mut statements: BTreeMap<_, _> =
+            set.iter().map(|id| (id.clone(), same.clone())).collect();
         statements.insert(peer.clone(), statement.clone());
         let resumed = view.resumable([slot], checksum, &statements);
         assert_eq!(resumed.contains(&slot), resumes, "{statement:?}");

@@ -80,7 +80,7 @@ impl Script {
     }
 
     fn found(&mut self, nodes: &[&str]) {
-        let nodes = Vec::from_iter(nodes.iter().map(|node| id(node)));
+        let nodes: Vec<_> = nodes.iter().map(|node| id(node)).collect();
         let founders = founders(&self.state, &self.ring, &nodes, &self.reports, 0).unwrap();
         let command = bootstrap_command(self.ring_state(), founders, false).unwrap();
         self.ring_command(command).unwrap();
