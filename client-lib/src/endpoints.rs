@@ -95,7 +95,7 @@ impl Endpoints {
         let added = learned
             .current
             .iter()
-            .filter(|one| !self.list.contains(one));
+            .filter(|endpoint| !self.list.contains(endpoint));
         self.list.iter().chain(added).cloned().collect()
     }
 

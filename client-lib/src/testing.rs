@@ -179,7 +179,10 @@ impl Draft {
         let candidates: Vec<_> = self.snapshot.members.iter().map(Candidate::from).collect();
         let mut layout = self.snapshot.layout.clone();
         let hash_tags = layout.hash_tags();
-        layout.slots = if candidates.iter().all(|one| one.weight == Weight::ZERO) {
+        layout.slots = if candidates
+            .iter()
+            .all(|candidate| candidate.weight == Weight::ZERO)
+        {
             SlotTable::empty(layout.slots.bits(), layout.slots.rf())
         } else {
             valid(assign(&layout.slots, &candidates))

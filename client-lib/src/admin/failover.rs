@@ -210,7 +210,7 @@ impl AdminClient {
             tokio::select! {
                 biased;
                 Some((endpoint, made)) = in_flight.next(), if !in_flight.is_empty() => {
-                    busy.retain(|one| *one != endpoint);
+                    busy.retain(|other| *other != endpoint);
                     let outcome = match made {
                         Ok(answer) => return Ok((endpoint, answer)),
                         Err(Outcome::Final(error)) => return Err(error),

@@ -33,7 +33,10 @@ fn sent(case: &Value) -> v1::SnapshotBytes {
     v1::SnapshotBytes {
         format: case["format"].as_u64().unwrap().try_into().unwrap(),
         checksum: unhex(&case["checksum"]).into(),
-        sections: sections.iter().map(|one| unhex(one).into()).collect(),
+        sections: sections
+            .iter()
+            .map(|section| unhex(section).into())
+            .collect(),
     }
 }
 
@@ -83,7 +86,10 @@ fn snapshot_vectors_are_accepted_and_route_keys_as_expected() {
                 Ok(route) => {
                     assert_eq!(format!("{:016x}", route.hash), lookup["hash"], "{name}");
                     assert_eq!(u64::from(route.slot.0), lookup["slot"], "{name}");
-                    route.members().map(|one| one.node_id.to_string()).collect()
+                    route
+                        .members()
+                        .map(|member| member.node_id.to_string())
+                        .collect()
                 }
                 Err(_) => Vec::new(),
             };
@@ -149,7 +155,10 @@ fn strategies_and_tokens_match_the_vectors() {
         let lookups = case["lookups"].as_array().unwrap();
         for lookup in lookups {
             let route = Route::find(&current, &unhex(&lookup["key"])).unwrap();
-            let nodes: Value = route.members().map(|one| one.node_id.as_str()).collect();
+            let nodes: Value = route
+                .members()
+                .map(|member| member.node_id.as_str())
+                .collect();
             assert_eq!(nodes, lookup["nodes"], "{name}");
         }
         if case["strategy"] == "future" {

@@ -48,7 +48,7 @@ impl Loads {
             let weights = snapshot
                 .members
                 .iter()
-                .map(|one| u64::from(one.weight.get()));
+                .map(|member| u64::from(member.weight.get()));
             *known = (place, weights.sum());
         }
         known.1

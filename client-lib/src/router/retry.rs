@@ -164,7 +164,9 @@ impl<'a> RetryState<'a> {
                 };
                 let list: Vec<Handle> = members.iter().map(|member| member.handle).collect();
                 let placed = bounded::choose(&list, load, capacity);
-                members.sort_by_key(|member| Some(member.handle) != placed.map(|it| it.handle));
+                members.sort_by_key(|member| {
+                    Some(member.handle) != placed.map(|choice| choice.handle)
+                });
             }
         }
     }

@@ -60,7 +60,8 @@ fn change_reason_is_the_most_significant_difference() {
 
     let ring = crate::rings::ring;
     let reason = |old: &Snapshot, new: &Snapshot| {
-        let compile = |one: &Snapshot| Arc::new(Lookup::compile(Arc::new(one.clone())).unwrap());
+        let compile =
+            |snapshot: &Snapshot| Arc::new(Lookup::compile(Arc::new(snapshot.clone())).unwrap());
         let change = Change {
             from: Some(compile(old)),
             to: compile(new),
@@ -91,7 +92,10 @@ fn change_reason_is_the_most_significant_difference() {
     let list = lists.list(Slot(0)).to_vec();
     lists.set(Slot(0), &[list[1], list[0]]);
     assert_eq!(reason(&steady, &after), Reason::HandOver);
-    let newcomer = (0..3).map(Handle).find(|one| !list.contains(one)).unwrap();
+    let newcomer = (0..3)
+        .map(Handle)
+        .find(|handle| !list.contains(handle))
+        .unwrap();
     after.layout.slots.set(Slot(0), &[list[0], newcomer]);
     assert_eq!(reason(&steady, &after), Reason::MovedUnseen);
 }

@@ -455,7 +455,10 @@ async fn first_asked_of(
 async fn replica_is_chosen_by_the_configured_load_balancing_policy() {
     let ring = Lookup::compile(Arc::new(chained(2))).unwrap();
     let route = ring.route(KEY).unwrap();
-    let members: Vec<NodeId> = route.members().map(|one| one.node_id.clone()).collect();
+    let members: Vec<NodeId> = route
+        .members()
+        .map(|member| member.node_id.clone())
+        .collect();
     let [owner, second] = &members[..] else {
         panic!("{members:?}")
     };

@@ -223,7 +223,10 @@ async fn client_started_before_its_server_connects_later() {
 async fn clients_started_before_the_servers_spread_over_all_three() {
     const CLIENTS: usize = 24;
     let places = [closed_port(), closed_port(), closed_port()];
-    let endpoints: Vec<String> = places.iter().map(|one| one.endpoint().to_owned()).collect();
+    let endpoints: Vec<String> = places
+        .iter()
+        .map(|place| place.endpoint().to_owned())
+        .collect();
     let clients: Vec<_> = (0..CLIENTS as u64)
         .map(|seed| {
             let endpoints = endpoints.iter().map(String::as_str);

@@ -137,7 +137,11 @@ pub fn live_slots(snapshot: &Snapshot, own: Handle) -> Vec<Slot> {
     const BLOCK: usize = 32;
     let table = &snapshot.layout.slots;
     // In a large ring most blocks lack the member. Unlike `any`, this test compiles to vector instructions.
-    let has_member = |block: &[Handle]| block.iter().fold(false, |has, one| has | (*one == own));
+    let has_member = |block: &[Handle]| {
+        block
+            .iter()
+            .fold(false, |has, handle| has | (*handle == own))
+    };
     let mut slots = Vec::new();
     for (first, block) in (0_u32..).step_by(BLOCK).zip(table.flat().chunks(BLOCK)) {
         if has_member(block) {
@@ -148,7 +152,7 @@ pub fn live_slots(snapshot: &Snapshot, own: Handle) -> Vec<Slot> {
     if let Some(transition) = snapshot
         .transition
         .as_ref()
-        .filter(|one| one.step == Step::Switched)
+        .filter(|transition| transition.step == Step::Switched)
     {
         let incoming = transition
             .target
@@ -219,8 +223,10 @@ impl Told<'_> {
     #[must_use]
     pub fn sealed(&self, own: Handle) -> Vec<(Slot, Epoch)> {
         let joint = self.snapshot.transition.iter();
-        let joint = joint.filter(|one| one.step == Step::Joint && !self.is_cache);
-        let slots = joint.flat_map(|one| &one.target).map(|change| change.slot);
+        let joint = joint.filter(|transition| transition.step == Step::Joint && !self.is_cache);
+        let slots = joint
+            .flat_map(|transition| &transition.target)
+            .map(|change| change.slot);
         slots
             .filter(|slot| {
                 let sets = self.snapshot.sets(*slot);

@@ -175,8 +175,8 @@ fn same(change: &RangeChange, old: &[Handle], new: &[Handle]) -> bool {
 }
 
 /// Merges two sorted token lists and removes duplicates.
-fn merged(one: &[Token], other: &[Token]) -> Vec<Token> {
-    let mut both = [one, other].concat();
+fn merged(a: &[Token], b: &[Token]) -> Vec<Token> {
+    let mut both = [a, b].concat();
     // Two sorted runs: the stable sort finds and merges them in one pass.
     both.sort();
     both.dedup();

@@ -354,10 +354,10 @@ mod tests {
     #[test]
     fn a_redirect_to_an_already_tried_node_is_recognized() {
         let node = |name: &str| NodeId::new(name).unwrap();
-        let (one, other) = (node("a"), node("b"));
-        let asked = [one.clone(), other.clone()];
-        assert_eq!(Hint::of(Some(&other), &asked, None), Hint::Asked);
-        assert_eq!(Hint::of(Some(&other), &asked[..1], None), Hint::Stranger);
+        let (a, b) = (node("a"), node("b"));
+        let asked = [a.clone(), b.clone()];
+        assert_eq!(Hint::of(Some(&b), &asked, None), Hint::Asked);
+        assert_eq!(Hint::of(Some(&b), &asked[..1], None), Hint::Stranger);
         assert_eq!(Hint::of(None, &asked, None), Hint::None);
     }
 

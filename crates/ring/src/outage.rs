@@ -155,29 +155,34 @@ impl NodeView {
         let (Some(lookup), Some(own)) = (&self.lookup, self.own) else {
             return BTreeSet::new();
         };
-        if statements.values().any(|one| one.stamp > self.stamp()) {
+        if statements
+            .values()
+            .any(|statement| statement.stamp > self.stamp())
+        {
             return BTreeSet::new();
         }
         let members = &lookup.snapshot().members;
         let peers = || members.iter().filter(|member| member.handle != own);
         let vouching: BTreeMap<Handle, &Statement> = peers()
             .filter_map(|peer| Some((peer.handle, statements.get(&peer.node_id)?)))
-            .filter(|(_, one)| one.confirms(self.stamp(), checksum))
+            .filter(|(_, statement)| statement.confirms(self.stamp(), checksum))
             .collect();
         let mut absent = peers().filter(|peer| !vouching.contains_key(&peer.handle));
         let all_vouch = absent.all(|peer| is_drained(lookup.snapshot(), peer));
         let may_resume = |slot: &Slot| {
             let sets = self.sets(*slot);
             let takes_part = |peer: &Handle| {
-                let resumed = vouching.get(peer).map(|one| one.resumed.as_ref());
+                let resumed = vouching
+                    .get(peer)
+                    .map(|statement| statement.resumed.as_ref());
                 resumed.is_some_and(|slots| slots.is_none_or(|slots| slots.contains(slot)))
             };
-            let mut staying = sets.old.iter().filter(|one| sets.new.contains(one));
+            let mut staying = sets.old.iter().filter(|handle| sets.new.contains(handle));
             sets.old.len().min(sets.new.len()) > 1
                 && sets
                     .write_set()
                     .iter()
-                    .all(|one| *one == own || vouching.contains_key(one))
+                    .all(|handle| *handle == own || vouching.contains_key(handle))
                 && (all_vouch || staying.any(takes_part))
         };
         slots.into_iter().filter(may_resume).collect()
@@ -214,14 +219,16 @@ pub fn cache_may_resume(
     let stamp = Stamp { generation, epoch };
     let up = snapshot.members.iter();
     let up = up.filter(|member| member.availability == Availability::Up);
-    let (own, peers): (Vec<&Member>, Vec<&Member>) = up.partition(|one| one.node_id == *node);
+    let (own, peers): (Vec<&Member>, Vec<&Member>) = up.partition(|member| member.node_id == *node);
     let confirms = |peer: &&Member| {
         statements
             .get(&peer.node_id)
-            .is_some_and(|one| one.confirms(stamp, checksum))
+            .is_some_and(|statement| statement.confirms(stamp, checksum))
     };
     !own.is_empty()
         && !peers.is_empty()
         && peers.iter().all(confirms)
-        && statements.values().all(|one| one.stamp <= stamp)
+        && statements
+            .values()
+            .all(|statement| statement.stamp <= stamp)
 }

@@ -237,7 +237,9 @@ pub fn check_pins(
 pub fn shortfall(table: &SlotTable, candidates: &[Candidate]) -> Shortfall {
     let member = |candidate: &'_ Candidate| (candidate.handle, candidate.zone.clone());
     let zones = ZonesOf::members(candidates.iter().map(member));
-    let weighty = candidates.iter().filter(|one| one.weight.get() > 0);
+    let weighty = candidates
+        .iter()
+        .filter(|candidate| candidate.weight.get() > 0);
     let rf = usize::from(table.rf());
     let best = rf.min(ZonesOf::members(weighty.map(member)).count());
 

@@ -79,13 +79,13 @@ impl RangeSet {
             other.stretches.iter().peekable(),
         );
         let mut shared = Vec::new();
-        while let (Some(one), Some(two)) = (a.peek(), b.peek()) {
-            let (first, last) = (one.0.max(two.0), one.1.min(two.1));
+        while let (Some(left), Some(right)) = (a.peek(), b.peek()) {
+            let (first, last) = (left.0.max(right.0), left.1.min(right.1));
             if first <= last {
                 shared.push((first, last));
             }
             // Advance the interval that ends first, because it cannot overlap any later one.
-            let _ = if one.1 < two.1 { a.next() } else { b.next() };
+            let _ = if left.1 < right.1 { a.next() } else { b.next() };
         }
         Self { stretches: shared }
     }

@@ -209,9 +209,9 @@ pub fn node_hash(hash: HashName, seed: u64, node: &NodeId) -> u64 {
 }
 
 /// Orders the nodes' scores by cost / weight, best first.
-fn order(one: &Bid, other: &Bid) -> Ordering {
+fn order(a: &Bid, b: &Bid) -> Ordering {
     // cost < 2^64 and weight < 2^32: the products fit.
-    let left = u128::from(one.cost) * u128::from(other.weight);
-    let right = u128::from(other.cost) * u128::from(one.weight);
-    left.cmp(&right).then(one.node.cmp(&other.node))
+    let left = u128::from(a.cost) * u128::from(b.weight);
+    let right = u128::from(b.cost) * u128::from(a.weight);
+    left.cmp(&right).then(a.node.cmp(&b.node))
 }

@@ -242,7 +242,10 @@ impl Snapshot {
     #[must_use]
     pub fn quorums(&self) -> Quorums {
         let old = self.layout.replication;
-        let new = self.transition.as_ref().and_then(|one| one.replication);
+        let new = self
+            .transition
+            .as_ref()
+            .and_then(|transition| transition.replication);
         Quorums {
             old,
             new: new.unwrap_or(old),

@@ -366,8 +366,6 @@ pub(crate) fn distinct(handles: &mut [Handle]) -> Result<(), TokensError> {
     }
 }
 
-fn same_members(one: &[Handle], other: &[Handle]) -> bool {
-    one.len() == other.len()
-        && bad_handle(other).is_none()
-        && other.iter().all(|handle| one.contains(handle))
+fn same_members(a: &[Handle], b: &[Handle]) -> bool {
+    a.len() == b.len() && bad_handle(b).is_none() && b.iter().all(|handle| a.contains(handle))
 }

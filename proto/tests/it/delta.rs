@@ -115,7 +115,7 @@ fn after(base: &Snapshot, base_checksum: Checksum, seed: u64) -> Snapshot {
         if new
             .transition
             .as_ref()
-            .is_some_and(|one| one.replication.is_some())
+            .is_some_and(|transition| transition.replication.is_some())
         {
             new.transition = None;
         }

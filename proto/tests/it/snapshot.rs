@@ -139,10 +139,10 @@ fn truncated_and_reordered_sections_are_rejected() {
 
 #[test]
 fn the_checksum_of_another_epoch_is_rejected() {
-    let (one, mut next) = (small(), small());
+    let (previous, mut next) = (small(), small());
     next.epoch = Epoch(8);
     let mut message = encode(&next).message();
-    message.checksum = encode(&one).message().checksum;
+    message.checksum = encode(&previous).message().checksum;
     assert_eq!(decode(&message).unwrap_err().kind(), "checksum");
     message.checksum = message.checksum.slice(..31);
     assert_eq!(decode(&message).unwrap_err().kind(), "checksum");
@@ -338,12 +338,12 @@ fn a_newer_snapshot_format_gives_an_upgrade_error() {
 
 #[test]
 fn equal_sections_are_shared_between_epochs() {
-    let (one, mut next) = (small(), small());
+    let (previous, mut next) = (small(), small());
     next.epoch = Epoch(8);
     next.members[1].endpoint = annulus_ring::Endpoint::new("127.0.0.1:9").unwrap();
-    let (one, next) = (encode(&one), encode(&next));
+    let (previous, next) = (encode(&previous), encode(&next));
     let differ: Vec<_> = (0..6)
-        .filter(|at| one.hashes[*at] != next.hashes[*at])
+        .filter(|at| previous.hashes[*at] != next.hashes[*at])
         .collect();
     assert_eq!(differ, [0, 2], "the header and the member that moved");
 }

@@ -118,7 +118,12 @@ async fn a_silent_endpoint_that_the_cluster_does_not_list_stops_a_mutation_unles
     let error = short.join_node(join()).await.unwrap_err();
     assert!(matches!(error, AdminError::Unavailable { .. }), "{error:?}");
     let unidentified = short.error_details(&error).unidentified;
-    assert!(unidentified.iter().map(|one| one.as_str()).eq([&*hole]));
+    assert!(
+        unidentified
+            .iter()
+            .map(|endpoint| endpoint.as_str())
+            .eq([&*hole])
+    );
     assert_eq!(theirs.calls(), 0);
 
     let (_, second, _two) = server_of(Some(THEIRS)).await;

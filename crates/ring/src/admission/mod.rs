@@ -95,7 +95,10 @@ impl Group {
     /// Whether enough of its members are among `holders`.
     #[must_use]
     pub fn satisfied(&self, holders: &[Handle]) -> bool {
-        let held = self.members.iter().filter(|one| holders.contains(one));
+        let held = self
+            .members
+            .iter()
+            .filter(|member| holders.contains(member));
         held.count() >= self.need
     }
 }

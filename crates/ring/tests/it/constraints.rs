@@ -198,7 +198,7 @@ fn a_pinned_owner_gets_its_slots_and_other_owners_stay_balanced() {
         assert!(rounds < 10, "evening comes to an end");
         for (slot, successor) in hand_overs {
             let mut list = table.list(slot).to_vec();
-            let at = list.iter().position(|one| *one == successor).unwrap();
+            let at = list.iter().position(|handle| *handle == successor).unwrap();
             list[..=at].rotate_right(1);
             table.set(slot, &list);
         }
@@ -274,8 +274,8 @@ proptest! {
             let (old, new) = (before.list(slot), after.list(slot));
             prop_assert_eq!(new.len(), length);
             prop_assert!(old.contains(&new[0]), "a gainer first in slot {}", slot);
-            gained += new.iter().filter(|one| !old.contains(one)).count();
-            lost += old.iter().filter(|one| !new.contains(one)).count();
+            gained += new.iter().filter(|handle| !old.contains(handle)).count();
+            lost += old.iter().filter(|handle| !new.contains(handle)).count();
         }
         // Besides growing or shrinking the replica sets, the assigner moves some replicas for balance.
         // This is not optimal, because it picks the replica to drop slot by slot: from rf 5 to 4 on four

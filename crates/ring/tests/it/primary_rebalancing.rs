@@ -42,7 +42,7 @@ fn first_batch(table: &SlotTable, candidates: &[Candidate]) -> Vec<(Slot, Handle
 fn hand_over(table: &mut SlotTable, batch: &[(Slot, Handle)]) {
     for (slot, to) in batch {
         let mut list = List::from_slice(table.list(*slot));
-        let at = list.iter().position(|one| one == to).unwrap();
+        let at = list.iter().position(|handle| handle == to).unwrap();
         list[..=at].rotate_right(1);
         table.set(*slot, &list);
     }

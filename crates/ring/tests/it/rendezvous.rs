@@ -38,10 +38,10 @@ fn naive_ranking(rf: usize, specs: &[Spec], key: u64) -> Vec<u16> {
             (log::cost(bid), node)
         })
         .collect();
-    bids.sort_by(|(a, one), (b, two)| {
-        let left = u128::from(*a) * u128::from(two.weight.get());
-        let right = u128::from(*b) * u128::from(one.weight.get());
-        left.cmp(&right).then(one.node_id.cmp(&two.node_id))
+    bids.sort_by(|(a, node_a), (b, node_b)| {
+        let left = u128::from(*a) * u128::from(node_b.weight.get());
+        let right = u128::from(*b) * u128::from(node_a.weight.get());
+        left.cmp(&right).then(node_a.node_id.cmp(&node_b.node_id))
     });
     let zones: std::collections::BTreeSet<_> = bids.iter().map(|(_, node)| &node.zone).collect();
     let mut list: Vec<&RendezvousNode> = Vec::new();

@@ -41,15 +41,15 @@ fn member_order_does_not_affect_key_lookups() {
     let specs = equal(3, 3);
     let mut reversed = specs.clone();
     reversed.reverse();
-    let (one, other) = (
+    let (a, b) = (
         lookup(bootstrapped(10, 3, &specs), &specs),
         lookup(bootstrapped(10, 3, &reversed), &reversed),
     );
     for key in 0..10_000_u32 {
         let key = key.to_le_bytes();
         assert_eq!(
-            one.route(&key).unwrap().handles(),
-            other.route(&key).unwrap().handles()
+            a.route(&key).unwrap().handles(),
+            b.route(&key).unwrap().handles()
         );
     }
 }

@@ -73,8 +73,8 @@ fn any_token() -> impl Strategy<Value = u64> {
 }
 
 fn ring() -> impl Strategy<Value = Vec<TokenNode>> {
-    let one = (0..5_u8, 0..3_u32, prop::collection::vec(any_token(), 1..5));
-    prop::collection::vec(one, 1..12).prop_map(|specs| {
+    let spec = (0..5_u8, 0..3_u32, prop::collection::vec(any_token(), 1..5));
+    prop::collection::vec(spec, 1..12).prop_map(|specs| {
         (0..)
             .zip(specs)
             .map(|(at, (zone, weight, tokens))| node(at, zone, weight, &tokens))

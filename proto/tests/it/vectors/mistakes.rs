@@ -275,28 +275,30 @@ impl Refusals<'_> {
 
     pub fn targets(&mut self) {
         let transition: [CorruptionWithReason<v1::TransitionHeader>; 9] = [
-            ("malformed", "step 0", |one| one.step = 0),
-            ("malformed", "step 8, which is the end", |one| one.step = 8),
-            ("malformed", "step 10", |one| one.step = 10),
-            ("malformed", "step 263", |one| one.step = 263),
-            ("malformed", "more changed slots than slots", |one| {
-                one.changed_slots = 5
+            ("malformed", "step 0", |header| header.step = 0),
+            ("malformed", "step 8, which is the end", |header| {
+                header.step = 8
+            }),
+            ("malformed", "step 10", |header| header.step = 10),
+            ("malformed", "step 263", |header| header.step = 263),
+            ("malformed", "more changed slots than slots", |header| {
+                header.changed_slots = 5
             }),
             (
                 "malformed",
                 "2 changed slots in the header, 1 in its section",
-                |one| one.changed_slots = 2,
+                |header| header.changed_slots = 2,
             ),
             (
                 "malformed",
                 "no changed slots in the header, 1 in its section",
-                |one| one.changed_slots = 0,
+                |header| header.changed_slots = 0,
             ),
-            ("malformed", "to rf 0", |one| {
-                one.replication = Some(v1::ReplicationHeader { rf: 0, w: 1, r: 1 });
+            ("malformed", "to rf 0", |header| {
+                header.replication = Some(v1::ReplicationHeader { rf: 0, w: 1, r: 1 });
             }),
-            ("malformed", "to rf 8", |one| {
-                one.replication = Some(v1::ReplicationHeader { rf: 8, w: 1, r: 1 });
+            ("malformed", "to rf 8", |header| {
+                header.replication = Some(v1::ReplicationHeader { rf: 8, w: 1, r: 1 });
             }),
         ];
         for (why, name, corrupt) in transition {

@@ -235,20 +235,24 @@ fn every_snapshot_vector_is_accepted_and_decodes_correctly() {
     }
     // A receiver that has one epoch of a history must accept the next.
     for pair in rings.entries.windows(2) {
-        if let [one, next] = pair
-            && one.history == next.history
-            && follows(&one.snapshot, &next.snapshot)
+        if let [previous, next] = pair
+            && previous.history == next.history
+            && follows(&previous.snapshot, &next.snapshot)
         {
-            let expect = expect(&one.snapshot.ring, Some(one.snapshot.cluster_id), Some(one));
+            let expect = expect(
+                &previous.snapshot.ring,
+                Some(previous.snapshot.cluster_id),
+                Some(previous),
+            );
             let taken: Result<Snapshot, DecodeError> = verify_and_decode(&next.bytes, expect);
             assert!(taken.is_ok(), "{}: {taken:?}", next.name);
         }
     }
 }
 
-fn follows(one: &Snapshot, next: &Snapshot) -> bool {
+fn follows(previous: &Snapshot, next: &Snapshot) -> bool {
     let place = |snapshot: &Snapshot| (snapshot.generation, snapshot.epoch);
-    one.ring == next.ring && place(one) < place(next)
+    previous.ring == next.ring && place(previous) < place(next)
 }
 
 #[test]

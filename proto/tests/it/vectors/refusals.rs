@@ -296,7 +296,7 @@ impl<'a> Refusals<'a> {
             ("older epoch", "predecessor"),
         ];
         let good = self.rings.named("small: epoch 8").bytes.clone();
-        for (at, (why, first, one)) in faults.into_iter().enumerate() {
+        for (at, (why, first, fault)) in faults.into_iter().enumerate() {
             for (_, second, other) in faults.into_iter().skip(at + 1) {
                 if exclusive.contains(&(first, second)) {
                     continue;
@@ -304,7 +304,7 @@ impl<'a> Refusals<'a> {
                 let mut bytes = good.clone();
                 edit_section(&mut bytes, 0, &|header: &mut Header| {
                     other(header);
-                    one(header);
+                    fault(header);
                 });
                 bytes.checksum = checksum_of(&bytes);
                 self.next(why, &format!("{first} before {second}"), bytes.clone());
