@@ -74,7 +74,7 @@ pub(super) fn status(
         by: by.into(),
         excluded: excluded(ring),
         every_ms: settings.every_ms,
-        rounds: rounds.map(|one| round(one, lists_slots)).collect(),
+        rounds: rounds.map(|record| round(record, lists_slots)).collect(),
         ..v1::BalanceStatus::default()
     };
     let Some(loads) = reports.map(Reports::loads) else {
@@ -109,7 +109,7 @@ fn store_limit(ring: &RingState, slot_bytes: &[u64], plan: Option<&Plan>) -> Str
         .max_by_key(|(_, bytes)| **bytes);
     let oversized = largest.and_then(|(slot, &bytes)| {
         let owner = ring.by_handle(*ring.slots.list(slot).first()?)?;
-        let share = plan?.nodes.iter().find(|it| it.handle == owner.handle)?.share / 1_000;
+        let share = plan?.nodes.iter().find(|load| load.handle == owner.handle)?.share / 1_000;
         (bytes > share).then(|| {
             format!(
                 "slot {slot} alone has {}, and the share of {} is {}; a slot cannot be split, so raise that node's weight",
@@ -126,17 +126,18 @@ fn store_limit(ring: &RingState, slot_bytes: &[u64], plan: Option<&Plan>) -> Str
 
 fn excluded(ring: &RingState) -> Vec<String> {
     let failures = ring.balance.failures.iter();
-    let barred = failures.filter(|(_, one)| one.bars_receiving() && ring.balances_by_copying());
+    let barred =
+        failures.filter(|(_, failure)| failure.bars_receiving() && ring.balances_by_copying());
     barred
-        .map(|(node, one)| {
-            let way = if one.bars_giving() {
+        .map(|(node, failure)| {
+            let way = if failure.bars_giving() {
                 "to or from"
             } else {
                 "to"
             };
             format!(
                 "the balancer moves no slots {way} {node}, which {}",
-                one.cause
+                failure.cause
             )
         })
         .collect()
@@ -156,23 +157,23 @@ fn add_plan(status: &mut v1::BalanceStatus, ring: &RingState, plan: &Plan, lists
             slow: node.is_slow,
         })
     }));
-    status.nodes.sort_by(|one, other| one.node.cmp(&other.node));
+    status.nodes.sort_by(|a, b| a.node.cmp(&b.node));
     let moves = plan.moves.iter().filter(|_| lists_slots);
-    status.moves.extend(moves.filter_map(|one| {
+    status.moves.extend(moves.filter_map(|planned| {
         Some(v1::SlotMove {
-            slot: one.slot.0,
-            from: name(one.from)?,
-            to: name(one.to)?,
-            load: from_thousandths(one.load),
+            slot: planned.slot.0,
+            from: name(planned.from)?,
+            to: name(planned.to)?,
+            load: from_thousandths(planned.load),
         })
     }));
 }
 
 fn round(round: &Round, lists_slots: bool) -> v1::BalanceRound {
     let transfers = round.moves.transfers.iter().filter(|_| lists_slots);
-    let with_slots = |one: &Transfer| v1::BalanceTransfer {
-        slots: one.slots.iter().map(|slot| slot.0).collect(),
-        ..transfer(round, one)
+    let with_slots = |planned: &Transfer| v1::BalanceTransfer {
+        slots: planned.slots.iter().map(|slot| slot.0).collect(),
+        ..transfer(round, planned)
     };
     v1::BalanceRound {
         id: round.id,
@@ -212,7 +213,7 @@ fn describe(
     let is_by_size = ring.balance_measure() != Measure::Requests;
     let is_bound = loads
         .plan()
-        .is_some_and(|it| it.bound_permille > EVEN_PERMILLE);
+        .is_some_and(|plan| plan.bound_permille > EVEN_PERMILLE);
     let (state, reason) = match activity {
         Activity::Waiting(Wait::Unmeasured(node)) if ring.capabilities().has_movers => {
             let reason = format!(
@@ -244,7 +245,7 @@ fn describe(
         Activity::Full
             if loads
                 .plan()
-                .is_some_and(|it| it.is_idle || it.before_permille <= EVEN_PERMILLE) =>
+                .is_some_and(|plan| plan.is_idle || plan.before_permille <= EVEN_PERMILLE) =>
         {
             (
                 "full",

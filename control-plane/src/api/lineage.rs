@@ -235,7 +235,7 @@ fn held_view(
         begun_empty: view
             .begun_empty
             .iter()
-            .map(|one| (Slot(one.slot), Epoch(one.epoch)))
+            .map(|emptied| (Slot(emptied.slot), Epoch(emptied.epoch)))
             .collect(),
         manifest: view.manifest.as_deref().unwrap_or_default().to_vec(),
     })

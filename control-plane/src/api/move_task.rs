@@ -33,13 +33,16 @@ pub(super) fn claimed(
     ring: &RingState,
     key: ClaimKey,
 ) -> Option<v1::MoveTask> {
-    let (id, one) = ring.external.claimed(|claim| claim.key == key)?;
-    let claim = one.claim.as_ref()?;
-    let groups = ring.slot_groups(one);
+    let (id, slot_move) = ring.external.claimed(|claim| claim.key == key)?;
+    let claim = slot_move.claim.as_ref()?;
+    let groups = ring.slot_groups(slot_move);
     let replicas = groups
         .iter()
         .flat_map(|group| group.old.iter().chain(&group.new));
-    let nodes: BTreeSet<&NodeId> = replicas.chain(&one.source).chain(&one.target).collect();
+    let nodes: BTreeSet<&NodeId> = replicas
+        .chain(&slot_move.source)
+        .chain(&slot_move.target)
+        .collect();
     let numbers = |slots: &[Slot]| slots.iter().map(|slot| slot.0).collect::<Vec<_>>();
     let names = |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
     let groups = groups.iter().map(|group| Group {
@@ -48,16 +51,16 @@ pub(super) fn claimed(
         new: names(&group.new),
     });
     Some(v1::MoveTask {
-        task: one.task.as_str().to_owned(),
-        origin: one.origin.as_str().to_owned(),
+        task: slot_move.task.as_str().to_owned(),
+        origin: slot_move.origin.as_str().to_owned(),
         r#move: id.0,
         token: Some(token(claim.token)),
-        source: one.source.as_ref().map(|node| member(ring, node)),
-        target: one.target.as_ref().map(|node| member(ring, node)),
-        slots: numbers(&one.slots),
+        source: slot_move.source.as_ref().map(|node| member(ring, node)),
+        target: slot_move.target.as_ref().map(|node| member(ring, node)),
+        slots: numbers(&slot_move.slots),
         groups: groups.collect(),
         members: nodes.into_iter().map(|node| member(ring, node)).collect(),
-        cursor: one.cursor.clone(),
+        cursor: slot_move.cursor.clone(),
         lease_ms: claim.lease_ms,
         ..ring_fields(state, name, ring)
     })
@@ -85,8 +88,10 @@ pub(super) fn survey(state: &State, name: &RingName, ring: &RingState) -> Option
 /// What the stores should record. A member that awaits its first activation may still record anything.
 pub(super) fn audit(state: &State, name: &RingName, ring: &RingState) -> v1::AuditStoresResponse {
     let moves = ring.external.moves.values();
-    let first = moves.clone().filter(|one| one.is_first_activation());
-    let unactivated: BTreeSet<&NodeId> = first.flat_map(|one| &one.target).collect();
+    let first = moves
+        .clone()
+        .filter(|slot_move| slot_move.is_first_activation());
+    let unactivated: BTreeSet<&NodeId> = first.flat_map(|slot_move| &slot_move.target).collect();
     let nodes = ring
         .members
         .keys()
@@ -94,7 +99,7 @@ pub(super) fn audit(state: &State, name: &RingName, ring: &RingState) -> v1::Aud
     let names: BTreeMap<_, _> = ring
         .members
         .iter()
-        .map(|(node, one)| (one.handle, node))
+        .map(|(node, member)| (member.handle, node))
         .collect();
     let mut sets: BTreeMap<_, Vec<u32>> = BTreeMap::new();
     for slot in ring.slots.slots() {
@@ -105,7 +110,7 @@ pub(super) fn audit(state: &State, name: &RingName, ring: &RingState) -> v1::Aud
         old: Vec::new(),
         new: set
             .iter()
-            .filter_map(|one| names.get(one))
+            .filter_map(|handle| names.get(handle))
             .map(ToString::to_string)
             .collect(),
     });
@@ -121,7 +126,7 @@ pub(super) fn audit(state: &State, name: &RingName, ring: &RingState) -> v1::Aud
         members: nodes.map(|node| member(ring, node)).collect(),
         ..ring_fields(state, name, ring)
     };
-    let fenced = moves.filter(|one| one.fenced_since_ms.is_some());
+    let fenced = moves.filter(|slot_move| slot_move.fenced_since_ms.is_some());
     v1::AuditStoresResponse {
         map: Some(map),
         declared: ring
@@ -131,7 +136,7 @@ pub(super) fn audit(state: &State, name: &RingName, ring: &RingState) -> v1::Aud
             .map(|node| member(ring, node))
             .collect(),
         fenced_slots: fenced
-            .flat_map(|one| &one.slots)
+            .flat_map(|slot_move| &slot_move.slots)
             .map(|slot| slot.0)
             .collect(),
     }
@@ -160,9 +165,11 @@ fn member(ring: &RingState, node: &NodeId) -> Member {
     Member {
         node: node.to_string(),
         address: declared
-            .map(|one| one.endpoint.to_string())
+            .map(|registration| registration.endpoint.to_string())
             .unwrap_or_default(),
-        zone: declared.map(|one| one.zone.to_string()).unwrap_or_default(),
+        zone: declared
+            .map(|registration| registration.zone.to_string())
+            .unwrap_or_default(),
         dead: ring.is_force_removed(node),
     }
 }

@@ -44,7 +44,9 @@ pub(super) fn status(
 ) -> v1::ExternalStatus {
     let (ring, reports) = (view.ring(), view.reports());
     let moves = &ring.external.moves;
-    let fenced = moves.values().filter(|one| one.fenced_since_ms.is_some());
+    let fenced = moves
+        .values()
+        .filter(|slot_move| slot_move.fenced_since_ms.is_some());
     let sizes = reports.map(|reports| reports.movers.sizes.slot_bytes(now_ms));
     let sizes = sizes.unwrap_or_default();
     v1::ExternalStatus {
@@ -53,7 +55,7 @@ pub(super) fn status(
             .collect(),
         move_count: count(moves.len()),
         movers: connected(reports),
-        fenced_slots: count(fenced.map(|one| one.slots.len()).sum()),
+        fenced_slots: count(fenced.map(|slot_move| slot_move.slots.len()).sum()),
         concurrent_moves: count(ring.external.concurrent_moves()),
         slot_bytes: if limits.lists_sizes {
             sizes.to_vec()
@@ -63,12 +65,18 @@ pub(super) fn status(
         omits_slot_bytes: !limits.lists_sizes && !sizes.is_empty(),
         evens_owners: ring.external.evens_owners,
         switched_slots: ring.external.switched,
-        remaining_slots: count(ring.transition.as_ref().map_or(0, |one| one.target.len())),
+        remaining_slots: count(
+            ring.transition
+                .as_ref()
+                .map_or(0, |transition| transition.target.len()),
+        ),
     }
 }
 
 fn connected(reports: Option<&Reports>) -> Vec<String> {
-    let names = reports.into_iter().flat_map(|one| one.movers.connected());
+    let names = reports
+        .into_iter()
+        .flat_map(|reports| reports.movers.connected());
     names.map(str::to_owned).collect()
 }
 
@@ -89,33 +97,33 @@ fn messages(
         .filter(|(_, candidate, _)| is_wanted(candidate))
         .map(|(id, _, wait)| (id, &ring.external.moves[&id], wait))
         .collect();
-    moves.sort_by_key(|(_, one, _)| {
+    moves.sort_by_key(|(_, slot_move, _)| {
         (
-            one.fenced_since_ms.is_none(),
-            one.failure.is_none(),
-            one.task,
+            slot_move.fenced_since_ms.is_none(),
+            slot_move.failure.is_none(),
+            slot_move.task,
         )
     });
-    moves.into_iter().map(move |(id, one, wait)| {
-        let is_large = one.slots.len() > MAX_MOVE_SLOTS;
+    moves.into_iter().map(move |(id, slot_move, wait)| {
+        let is_large = slot_move.slots.len() > MAX_MOVE_SLOTS;
         let limit = if is_large {
             spans_left.max(MIN_SPANS)
         } else {
             MAX_MOVE_SLOTS
         };
-        let (slots, omitted) = first_spans(&one.slots, limit);
+        let (slots, omitted) = first_spans(&slot_move.slots, limit);
         if is_large {
             spans_left = spans_left.saturating_sub(slots.len());
         }
         v1::MoveStatus {
             slots,
             omitted_slots: count(omitted),
-            lease_left_ms: movers.and_then(|movers| movers.lease_left_ms(id, one, now_ms)),
+            lease_left_ms: movers.and_then(|movers| movers.lease_left_ms(id, slot_move, now_ms)),
             progress: movers
                 .and_then(|movers| movers.progress(id))
                 .unwrap_or_default()
                 .to_owned(),
-            ..message(id, one, wait, wall_ms)
+            ..message(id, slot_move, wait, wall_ms)
         }
     })
 }
@@ -149,9 +157,9 @@ fn first_spans(mut slots: &[Slot], limit: usize) -> (Vec<v1::SlotSpan>, usize) {
     (spans, slots.len())
 }
 
-fn message(id: MoveId, one: &Move, wait: Option<Wait>, wall_ms: u64) -> v1::MoveStatus {
+fn message(id: MoveId, slot_move: &Move, wait: Option<Wait>, wall_ms: u64) -> v1::MoveStatus {
     let name = |node: Option<&NodeId>| node.map(ToString::to_string).unwrap_or_default();
-    let (claim, failure) = (one.claim.as_ref(), one.failure.as_ref());
+    let (claim, failure) = (slot_move.claim.as_ref(), slot_move.failure.as_ref());
     let state = match wait {
         None => "ready",
         Some(Wait::Claimed) => "claimed",
@@ -167,10 +175,10 @@ fn message(id: MoveId, one: &Move, wait: Option<Wait>, wall_ms: u64) -> v1::Move
     let wait = wait.filter(|wait| *wait != Wait::Claimed);
     v1::MoveStatus {
         id: id.0,
-        origin: one.origin.as_str().to_owned(),
-        task: one.task.to_string(),
-        source: name(one.source.as_ref()),
-        target: name(one.target.as_ref()),
+        origin: slot_move.origin.as_str().to_owned(),
+        task: slot_move.task.to_string(),
+        source: name(slot_move.source.as_ref()),
+        target: name(slot_move.target.as_ref()),
         state: state.to_owned(),
         waiting_for: wait.map(|wait| wait.to_string()).unwrap_or_default(),
         mover: claim.map(|claim| claim.mover.clone()).unwrap_or_default(),
@@ -180,8 +188,8 @@ fn message(id: MoveId, one: &Move, wait: Option<Wait>, wall_ms: u64) -> v1::Move
             .map_or("", |failure| failure.task.as_str())
             .to_owned(),
         error: failure.map_or("", |failure| failure.text()).to_owned(),
-        since_ms: one.since_ms,
-        fenced_ms: one.fenced_ms(wall_ms),
+        since_ms: slot_move.since_ms,
+        fenced_ms: slot_move.fenced_ms(wall_ms),
         ..v1::MoveStatus::default()
     }
 }

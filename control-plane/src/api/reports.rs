@@ -172,7 +172,7 @@ fn move_progress(message: v1::MoveReport) -> Result<(BatchId, MoveProgress), Api
     if let Some(cursor) = message
         .cursor
         .as_ref()
-        .filter(|one| one.len() > MAX_CURSOR_BYTES)
+        .filter(|cursor| cursor.len() > MAX_CURSOR_BYTES)
     {
         let reason = format!(
             "{} bytes, expected at most {MAX_CURSOR_BYTES}",
@@ -320,7 +320,11 @@ pub(super) fn directive(directive: Directive, ring: &RingState) -> v1::Directive
             may_exit: directive.may_exit,
         }),
         tombstone_grace_ms: directive.tombstone_grace_ms,
-        dead: directive.dead.iter().map(|one| one.0.into()).collect(),
+        dead: directive
+            .dead
+            .iter()
+            .map(|handle| handle.0.into())
+            .collect(),
         joint: directive
             .joint
             .into_iter()

@@ -37,15 +37,16 @@ pub(crate) fn ring(
     let found = reports
         .map(|reports| condition::conditions_with(state, ring, &view.totals, reports, now_ms));
     // The deletion of old copies blocks no change, so its problems are only warnings.
-    let (cleanup, blockers): (Vec<_>, Vec<_>) = found.iter().flatten().cloned().partition(|one| {
-        one.is_reset()
-            || one.is_cleanup()
-            || one.is_missing_keys()
-            || one.code() == condition::Code::DrainedNodeDown
-    });
+    let (cleanup, blockers): (Vec<_>, Vec<_>) =
+        found.iter().flatten().cloned().partition(|condition| {
+            condition.is_reset()
+                || condition.is_cleanup()
+                || condition.is_missing_keys()
+                || condition.code() == condition::Code::DrainedNodeDown
+        });
     let waiting = hints::fill_all(&condition::sentences(&blockers), name.as_str());
     let removals = condition::removal_notices(ring, wall_ms);
-    let notices = reports.map_or_else(Vec::new, |it| condition::store_notices(ring, it));
+    let notices = reports.map_or_else(Vec::new, |reports| condition::store_notices(ring, reports));
     let mut warnings = condition::sentences(&removals);
     warnings.extend(hints::fill_all(
         &ring.warnings_with(&view.totals),
@@ -156,8 +157,10 @@ pub(crate) fn ring(
                 at_ms: loss.at_ms,
             })
             .collect(),
-        open_hooks: connected(ring, reports, |one| one.service.has_open_hooks),
-        unchecked_websockets: connected(ring, reports, |one| one.service.has_unchecked_websockets),
+        open_hooks: connected(ring, reports, |report| report.service.has_open_hooks),
+        unchecked_websockets: connected(ring, reports, |report| {
+            report.service.has_unchecked_websockets
+        }),
         projected: Some(projected(ring)),
         external: (!has_agents).then(|| moves::status(view, limits, now_ms, wall_ms)),
         balance: (has_agents || ring.balance.settings.by.is_some())
@@ -168,8 +171,8 @@ pub(crate) fn ring(
         converting_since_epoch: ring
             .repartition
             .as_ref()
-            .map(|one| one.begun)
-            .or(ring.conversion.as_ref().map(|one| one.begun))
+            .map(|repartition| repartition.begun)
+            .or(ring.conversion.as_ref().map(|conversion| conversion.begun))
             .map_or(0, |begun| begun.0),
         repartition: super::repartition::status(name.as_str(), ring, reports, now_ms),
         converted_epoch: ring.converted.0,
@@ -352,7 +355,11 @@ fn nodes(view: &RingView, reports: Option<&Reports>, now_ms: u64) -> Vec<v1::Nod
         Some(maintenance.until_ms.saturating_sub(ring_time_ms))
     };
     let mut graces: BTreeMap<&NodeId, u64> = BTreeMap::new();
-    for copies in ring.retained.iter().filter(|one| !one.kept.is_empty()) {
+    for copies in ring
+        .retained
+        .iter()
+        .filter(|copies| !copies.kept.is_empty())
+    {
         let longest = graces.entry(&copies.node).or_default();
         *longest = copies
             .grace_left_ms(ring.config.grace_ms, ring_time_ms)
@@ -410,7 +417,7 @@ fn nodes(view: &RingView, reports: Option<&Reports>, now_ms: u64) -> Vec<v1::Nod
             let id = NodeId::new(&node.node_id).ok();
             let report = id.as_ref().and_then(|id| reports.node(id));
             let report = report.filter(|report| report.incarnation.0 == node.incarnation);
-            node.ready = Some(report.is_some_and(|one| one.is_ready()));
+            node.ready = Some(report.is_some_and(|report| report.is_ready()));
             node.linked = Some(report.is_some_and(|report| report.linked));
             node.heard_ms_ago = report.map(|report| now_ms.saturating_sub(report.heard_ms));
             node.adopted_epoch = report.map(|report| report.adopted.0);
@@ -496,7 +503,7 @@ fn connected(
 ) -> Vec<String> {
     let nodes = ring.roster.keys().filter(|node| {
         let report = reports.and_then(|reports| reports.node(node));
-        report.is_some_and(|one| one.linked && holds(one))
+        report.is_some_and(|report| report.linked && holds(report))
     });
     nodes.map(ToString::to_string).collect()
 }
@@ -597,8 +604,9 @@ pub(crate) fn progress(view: &RingView, running: &TransitionState) -> Progress {
 fn move_progress(view: &RingView) -> Progress {
     let ring = view.ring();
     let moves = ring.external.in_transition();
-    let copied = moves.filter(|one| one.task.precedes_switch() && one.task != Task::Copy);
-    let copied = count(copied.map(|one| one.slots.len()).sum());
+    let copied =
+        moves.filter(|slot_move| slot_move.task.precedes_switch() && slot_move.task != Task::Copy);
+    let copied = count(copied.map(|slot_move| slot_move.slots.len()).sum());
     let copies = ring.external.switched + view.totals.moves_left(ring);
     Progress {
         copies,

@@ -63,8 +63,8 @@ fn id(node: &NodeState) -> &NodeId {
 impl Survey {
     fn insert(&mut self, node: NodeState, build: v1::Build, now_ms: u64) {
         let name = id(&node).clone();
-        let order = |one: &NodeState| (one.view_id.generation, one.view_id.epoch);
-        match self.nodes.binary_search_by(|one| id(one).cmp(&name)) {
+        let order = |state: &NodeState| (state.view_id.generation, state.view_id.epoch);
+        match self.nodes.binary_search_by(|node| id(node).cmp(&name)) {
             Ok(at) if self.nodes[at] == node => {}
             // A report from an older data directory with the same node ID must not replace the newer one.
             Ok(at) if order(&self.nodes[at]) > order(&node) => return,

@@ -34,7 +34,7 @@ impl TaskRequests {
         let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let known = recent
             .iter()
-            .find(|(at, one, _)| *at == term && one == request);
+            .find(|(at, seen, _)| *at == term && seen == request);
         if let Some((.., progress)) = known {
             return Arc::clone(progress);
         }

@@ -52,7 +52,7 @@ fn unlisted(ring: &RingStatus) -> Vec<Condition> {
     let obstacle = ring
         .repartition
         .as_ref()
-        .and_then(|one| one.waiting_for.first());
+        .and_then(|repartition| repartition.waiting_for.first());
     let candidates = match &ring.recovery {
         Some(reason) => vec![(Critical, Code::RingRecovery, Some(reason))],
         None => vec![
@@ -206,7 +206,7 @@ fn balancer(ring: &RingStatus, found: &mut Vec<Condition>) {
     let Some(balance) = ring
         .balance
         .as_ref()
-        .filter(|one| one.mode() == BalanceMode::On)
+        .filter(|balance| balance.mode() == BalanceMode::On)
     else {
         return;
     };
@@ -241,7 +241,7 @@ fn balancer(ring: &RingStatus, found: &mut Vec<Condition>) {
 /// Whether the ring has unfinished work that waits neither for a timer nor for a cause with its own condition.
 #[must_use]
 pub fn is_waiting(ring: &RingStatus) -> bool {
-    let mut states = ring.changes.iter().map(|one| one.state());
+    let mut states = ring.changes.iter().map(|change| change.state());
     let is_unfinished = ring.transition.is_some()
         || ring.batches > 0
         || ring.wave.is_some()
@@ -253,7 +253,7 @@ pub fn is_waiting(ring: &RingStatus) -> bool {
     let is_blocked = ring
         .repartition
         .iter()
-        .any(|one| !one.waiting_for.is_empty());
+        .any(|repartition| !repartition.waiting_for.is_empty());
     is_unfinished && !is_timed && !is_blocked && ring.paused.is_none()
 }
 
@@ -274,11 +274,14 @@ fn stuck(ring: &RingStatus, times: Times) -> Option<Condition> {
     let idle_ms = ring
         .transition
         .as_ref()
-        .and_then(|one| one.idle_ms)
+        .and_then(|transition| transition.idle_ms)
         .unwrap_or(times.wall_ms.saturating_sub(times.published_ms));
     let copies = [Task::Copy, Task::CatchUp].map(Task::as_str);
-    let is_copying = moves(ring)
-        .any(|one| copies.contains(&one.task.as_str()) && one.token.is_some() && one.failures == 0);
+    let is_copying = moves(ring).any(|slot_move| {
+        copies.contains(&slot_move.task.as_str())
+            && slot_move.token.is_some()
+            && slot_move.failures == 0
+    });
     let severity = stall(idle_ms, is_copying, None).filter(|_| is_waiting(ring))?;
     let message = format!(
         "the ring's changes have not advanced for {} s",

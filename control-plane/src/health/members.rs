@@ -10,7 +10,7 @@ use crate::names::Liveness;
 pub(super) fn current(ring: &RingStatus) -> impl Iterator<Item = &NodeStatus> {
     ring.nodes
         .iter()
-        .filter(|one| one.member && one.state() != MemberState::Removed)
+        .filter(|node| node.member && node.state() != MemberState::Removed)
 }
 
 pub(super) fn liveness(node: &NodeStatus) -> Liveness {

@@ -28,9 +28,9 @@ pub struct Times {
 /// health. Without `times`, it does not look for stuck changes.
 pub fn judge(ring: &mut v1::RingStatus, times: Option<Times>) {
     let mut conditions = implied::conditions(ring, times);
-    conditions.extend(ring.conditions.iter().map(|one| v1::Condition {
-        severity: severity::of(ring, one).into(),
-        ..one.clone()
+    conditions.extend(ring.conditions.iter().map(|condition| v1::Condition {
+        severity: severity::of(ring, condition).into(),
+        ..condition.clone()
     }));
     let worst = conditions.iter().map(v1::Condition::severity).max();
     ring.set_health(match worst.unwrap_or_default() {
@@ -52,11 +52,11 @@ pub fn by_code(ring: &v1::RingStatus) -> impl Iterator<Item = (Code, usize, Seve
 fn with_code(ring: &v1::RingStatus, code: Code) -> impl Iterator<Item = &v1::Condition> + Clone {
     ring.conditions
         .iter()
-        .filter(move |one| one.code == code.as_str())
+        .filter(move |condition| condition.code == code.as_str())
 }
 
 fn has(ring: &v1::RingStatus, code: Code, node: &str) -> bool {
-    with_code(ring, code).any(|one| one.node == node)
+    with_code(ring, code).any(|condition| condition.node == node)
 }
 
 /// The ring's mode. A kind that this version lacks counts as durable.

@@ -18,11 +18,11 @@ fn when(applies: bool, severity: Severity) -> Severity {
 }
 
 /// No wildcard arm: a new code does not compile until it has a severity.
-pub(super) fn of(ring: &RingStatus, one: &Condition) -> Severity {
-    let Some(code) = Code::from_name(&one.code) else {
-        return one.severity();
+pub(super) fn of(ring: &RingStatus, condition: &Condition) -> Severity {
+    let Some(code) = Code::from_name(&condition.code) else {
+        return condition.severity();
     };
-    let member = || members::current(ring).find(|node| node.node_id == one.node);
+    let member = || members::current(ring).find(|node| node.node_id == condition.node);
     match code {
         Code::RingRecovery => Critical,
         // The rest of the status may be outdated.
@@ -34,14 +34,14 @@ pub(super) fn of(ring: &RingStatus, one: &Condition) -> Severity {
         | Code::OwnerDiskFull
         | Code::OwnerDataOld
         | Code::OwnerCutOff
-        | Code::NoWriteQuorum => when(!one.recoverable, Critical),
-        Code::SlotsFenced => when(is_long_fence(ring, one), Critical),
+        | Code::NoWriteQuorum => when(!condition.recoverable, Critical),
+        Code::SlotsFenced => when(is_long_fence(ring, condition), Critical),
         Code::OwnerUnreachable | Code::StoreBusy | Code::ReplicaLost | Code::StoreDiverged => {
             Critical
         }
 
         Code::DiskStalled => when(
-            member().is_some_and(|it| !members::is_excused(ring, it)),
+            member().is_some_and(|member| !members::is_excused(ring, member)),
             Warning,
         ),
         Code::NodeRecovering => when(
@@ -131,14 +131,15 @@ pub(super) fn of(ring: &RingStatus, one: &Condition) -> Severity {
         | Code::ChangeStuck
         | Code::BalanceUnsupported
         | Code::BalanceUnmeasured
-        | Code::BalanceNodeExcluded => one.severity(),
+        | Code::BalanceNodeExcluded => condition.severity(),
     }
 }
 
 /// Every move fences its slots for a moment.
 fn is_long_fence(ring: &RingStatus, fenced: &Condition) -> bool {
-    moves(ring).any(|one| {
-        one.slots.first() == fenced.slots.first() && one.fenced_ms >= Some(LONG_FENCE_MS)
+    moves(ring).any(|slot_move| {
+        slot_move.slots.first() == fenced.slots.first()
+            && slot_move.fenced_ms >= Some(LONG_FENCE_MS)
     })
 }
 
@@ -153,6 +154,7 @@ fn needs_every_vouch(ring: &RingStatus) -> bool {
 
 /// After a recovery, the stores may refuse their slots until they are activated.
 fn awaits_recovered_stores(ring: &RingStatus) -> bool {
-    moves(ring)
-        .any(|one| one.origin == Origin::Recovery.as_str() && one.task == Task::Activate.as_str())
+    moves(ring).any(|slot_move| {
+        slot_move.origin == Origin::Recovery.as_str() && slot_move.task == Task::Activate.as_str()
+    })
 }

@@ -143,8 +143,14 @@ fn details(moves: &Moves) -> String {
 
 /// Names the busiest node that gives up slots, and the least busy one that receives some.
 fn reason(moves: &Moves) -> String {
-    let from = moves.transfers.iter().max_by_key(|one| one.from_permille);
-    let to = moves.transfers.iter().min_by_key(|one| one.to_permille);
+    let from = moves
+        .transfers
+        .iter()
+        .max_by_key(|transfer| transfer.from_permille);
+    let to = moves
+        .transfers
+        .iter()
+        .min_by_key(|transfer| transfer.to_permille);
     from.zip(to).map_or_else(String::new, |(from, to)| {
         let (high, low) = (ratio(from.from_permille), ratio(to.to_permille));
         format!(

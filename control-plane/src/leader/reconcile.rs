@@ -501,7 +501,7 @@ fn is_brisk(state: &State, name: &RingName) -> bool {
         .filter(|ring| ring.capabilities().switches_by_batch);
     let transition = ring.and_then(|ring| ring.transition.as_ref());
     Feature::RollingUpdates.is_in(state.feature_level)
-        && transition.is_some_and(|one| !one.balances)
+        && transition.is_some_and(|transition| !transition.balances)
 }
 
 /// Logs a proposal's outcome. Returns whether the ring should back off.
@@ -639,13 +639,17 @@ fn running_timers(state: &State) -> BTreeSet<(RingName, Timer)> {
         let counted = ring
             .auto_removals
             .iter()
-            .filter(|one| ring.recovery.is_none() && one.left_ms(state.ring_time_ms) > 0);
-        running.extend(counted.map(|one| (name.clone(), Timer::Removal(one.counts_until_ms))));
-        let mut kept = ring.retained.iter().filter(|one| !one.kept.is_empty());
+            .filter(|removal| ring.recovery.is_none() && removal.left_ms(state.ring_time_ms) > 0);
+        running
+            .extend(counted.map(|removal| (name.clone(), Timer::Removal(removal.counts_until_ms))));
+        let mut kept = ring
+            .retained
+            .iter()
+            .filter(|copies| !copies.kept.is_empty());
         if !ring.capabilities().has_movers {
-            running.extend(kept.map(|one| (name.clone(), Timer::Grace(one.session.0))));
+            running.extend(kept.map(|copies| (name.clone(), Timer::Grace(copies.session.0))));
         } else if ring.recovery.is_none()
-            && kept.any(|one| one.grace_left_ms(ring.config.grace_ms, state.ring_time_ms) > 0)
+            && kept.any(|copies| copies.grace_left_ms(ring.config.grace_ms, state.ring_time_ms) > 0)
         {
             running.insert((name.clone(), Timer::ExternalGraces));
         }

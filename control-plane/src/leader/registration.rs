@@ -68,7 +68,7 @@ pub(crate) async fn admit(
                     let known = state
                         .rings
                         .get(ring)
-                        .filter(|one| one.capabilities().protects_writes)?;
+                        .filter(|ring| ring.capabilities().protects_writes)?;
                     Some(known.registered(node)?.rebuilding)
                 });
                 return Ok(Welcome {

@@ -35,7 +35,11 @@ impl Leader {
         mut standings: watch::Receiver<Standing>,
         response: impl Future<Output = T>,
     ) -> Option<T> {
-        let has_other = |now: &Standing| now.leader.as_ref().is_some_and(|it| it.id != self.id);
+        let has_other = |now: &Standing| {
+            now.leader
+                .as_ref()
+                .is_some_and(|leader| leader.id != self.id)
+        };
         let replaced = async { standings.wait_for(has_other).await.is_ok() };
         tokio::select! {
             biased;

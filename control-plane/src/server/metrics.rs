@@ -156,7 +156,7 @@ impl Gauges {
         let leader = standing
             .leader
             .as_ref()
-            .and_then(|one| Endpoint::new(&one.endpoint).ok());
+            .and_then(|leader| Endpoint::new(&leader.endpoint).ok());
         self.leader.clear();
         if let Some(leader) = leader {
             self.leader

@@ -187,7 +187,11 @@ async fn a_member_in_maintenance_hands_over_its_slots_and_appears_in_the_status(
     };
     let answer = within("ok", admin.ok_to_restart(ask(&[]))).await;
     let answer = answer.expect("an answer").into_inner();
-    let batches: Vec<_> = answer.batches.iter().map(|one| one.nodes.clone()).collect();
+    let batches: Vec<_> = answer
+        .batches
+        .iter()
+        .map(|batch| batch.nodes.clone())
+        .collect();
     assert_eq!(batches, [["a"], ["b"], ["c"]], "w 2 of 3: one at a time");
     assert!(!answer.together && answer.blocked.is_empty());
     let answer = within("ok", admin.ok_to_restart(ask(&["b"]))).await;

@@ -168,7 +168,12 @@ async fn an_agent_rebuilds_the_full_view_from_deltas() {
     // A new stream, as after a leader change, has skipped all earlier ones.
     let mut sent = 0;
     for (epoch, view) in &response.views {
-        let listed: Vec<_> = view.ancestors.iter().rev().map(|one| one.epoch).collect();
+        let listed: Vec<_> = view
+            .ancestors
+            .iter()
+            .rev()
+            .map(|ancestor| ancestor.epoch)
+            .collect();
         let skipped = [sent, 0].map(|sent| (sent + 1..*epoch).collect::<Vec<_>>());
         assert!(skipped.contains(&listed), "{sent} to {epoch}: {listed:?}");
         sent = *epoch;

@@ -66,7 +66,9 @@ async fn founded(node: &Node) {
         })
     };
     for some in members.iter().enumerate().collect::<Vec<_>>().chunks(500) {
-        let some = some.iter().map(|one| propose(node, register(*one)));
+        let some = some
+            .iter()
+            .map(|numbered| propose(node, register(*numbered)));
         try_join_all(some).await.unwrap();
     }
     node.linearize(TIMEOUT).await.unwrap();

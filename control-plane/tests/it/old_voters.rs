@@ -26,7 +26,7 @@ fn rounds() -> u64 {
 /// The Raft membership: true for voters, false for learners.
 fn group_of(node: &Node) -> BTreeMap<u64, bool> {
     let servers = node.standing().servers.into_iter();
-    servers.map(|(id, one)| (id, one.voter)).collect()
+    servers.map(|(id, server)| (id, server.voter)).collect()
 }
 
 /// The server's state and snapshot store, serialized for comparison.
@@ -145,7 +145,7 @@ async fn installing_a_log_snapshot_discards_an_uncommitted_voter_change() {
             cluster.stop(*stopped).await;
             let leads = eventually("another leader", || {
                 let running = cluster.running.iter();
-                let mut leaders = running.filter(|(_, one)| one.node.standing().is_leader());
+                let mut leaders = running.filter(|(_, server)| server.node.standing().is_leader());
                 leaders.next().map(|(id, _)| *id)
             })
             .await;

@@ -37,7 +37,7 @@ async fn service_addresses_are_validated_and_published_and_a_join_without_warm_u
     assert_eq!(
         services
             .values()
-            .map(|one| one.as_str())
+            .map(|endpoint| endpoint.as_str())
             .collect::<Vec<_>>(),
         ["a:6379"]
     );

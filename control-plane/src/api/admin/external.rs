@@ -237,7 +237,7 @@ fn inherited_slots(
                 .filter(|_| takes_outgoing);
             let set = before
                 .filter(|_| !set.contains(&new))
-                .map_or(set, |it| it.as_slice());
+                .map_or(set, |earlier| earlier.as_slice());
             set.first() == Some(&old) && set[1..].contains(&new)
         })
         .collect();

@@ -68,11 +68,11 @@ pub(super) async fn check(
         let status = leader_status(admin, call, name).await?;
         let (mut found, mut unknown) = (Vec::new(), Vec::new());
         for (node, has_service) in &nodes {
-            let is_own = |one: &v1::NodeStatus| one.node_id == node.as_str();
+            let is_own = |status: &v1::NodeStatus| status.node_id == node.as_str();
             let is_connected = status
                 .nodes
                 .iter()
-                .any(|one| is_own(one) && one.linked == Some(true));
+                .any(|status| is_own(status) && status.linked == Some(true));
             match status.node_load.get(node.as_str()) {
                 Some(load) if load.foreign_keys > 0 => found.push((node, load.foreign_keys)),
                 Some(load) if !load.foreign_keys_unknown => {}

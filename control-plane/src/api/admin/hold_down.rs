@@ -24,7 +24,7 @@ pub(super) fn blocks_drain(
             .get(ring)
             .filter(|ring| ring.is_drain_urgent(on_exit));
         let member = ring.and_then(|ring| ring.members.get(node));
-        member.is_some_and(|one| one.availability == Availability::Down)
+        member.is_some_and(|member| member.availability == Availability::Down)
     })
 }
 

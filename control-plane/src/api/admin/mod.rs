@@ -125,8 +125,9 @@ impl Admin {
         self.context.read_state(|state| {
             let config = state.rings.get(ring).map(|ring| &ring.config);
             Feature::FormatChecks.is_in(state.feature_level)
-                && config
-                    .is_some_and(|it| !it.warm_up.is_none() && it.capabilities().may_drop_entries)
+                && config.is_some_and(|config| {
+                    !config.warm_up.is_none() && config.capabilities().may_drop_entries
+                })
         })
     }
 

@@ -256,10 +256,10 @@ fn restart_response(answer: Restart, freshness: v1::Freshness) -> v1::OkToRestar
         node: node.to_string(),
         slots: count(slots),
     };
-    let at_risk = |one: restart::KeysAtRisk| KeysAtRisk {
-        node: one.node.to_string(),
-        slots: count(one.slots),
-        uncopied: one.is_uncopied,
+    let at_risk = |risk: restart::KeysAtRisk| KeysAtRisk {
+        node: risk.node.to_string(),
+        slots: count(risk.slots),
+        uncopied: risk.is_uncopied,
     };
     v1::OkToRestartResponse {
         keys_at_risk: answer.keys_at_risk.into_iter().map(at_risk).collect(),

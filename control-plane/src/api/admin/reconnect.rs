@@ -57,7 +57,7 @@ fn first_missing(
                     is_needed(name, node)
                         && member.state != MemberState::Removed
                         && !ring.is_force_removed(node)
-                        && report.is_none_or(|one| one.linked && one.retained.is_none())
+                        && report.is_none_or(|report| report.linked && report.retained.is_none())
                 });
                 missing.map(|(node, _)| node.clone())
             })

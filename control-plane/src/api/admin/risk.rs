@@ -52,8 +52,8 @@ async fn await_peers(
     name: &RingName,
     node: &NodeId,
 ) -> Result<(), ApiError> {
-    await_members(&admin.context, call, |ring, one| {
-        ring == name && one != node
+    await_members(&admin.context, call, |ring, member| {
+        ring == name && member != node
     })
     .await
 }
@@ -91,9 +91,9 @@ pub(super) async fn check(
             return check_rebuild(admin, call, request_id, name, command, node).await;
         }
         RingCommand::Change { change, .. } => change.forced_removal().is_some(),
-        RingCommand::StorePlan { changes, .. } => {
-            changes.iter().any(|one| one.forced_removal().is_some())
-        }
+        RingCommand::StorePlan { changes, .. } => changes
+            .iter()
+            .any(|change| change.forced_removal().is_some()),
         command => matches!(command, RingCommand::CommitPlan { .. }),
     };
     if !may_remove {
@@ -140,7 +140,10 @@ async fn check_rebuild(
 ) -> Result<(), ApiError> {
     let context = &admin.context;
     let check = |state: &State| {
-        let has_begun = |ring: &RingState| ring.registered(node).is_some_and(|one| one.rebuilding);
+        let has_begun = |ring: &RingState| {
+            ring.registered(node)
+                .is_some_and(|registration| registration.rebuilding)
+        };
         let is_open = needs_only_confirmation(state, request_id, name, command);
         let Some(ring) = state
             .rings

@@ -23,7 +23,7 @@ async fn check(
     is_own: impl Fn(&RingState, &str) -> bool,
 ) -> Result<(), ApiError> {
     let identity = call.caller.identity();
-    let Some(identity) = identity.filter(|one| one.role() == Role::Node) else {
+    let Some(identity) = identity.filter(|identity| identity.role() == Role::Node) else {
         return Ok(());
     };
     call.linearize(&admin.context).await?;
@@ -60,7 +60,8 @@ pub(super) async fn check_abort(
     let is_own_join = |ring: &RingState, own: &str| {
         let change = ring.changes.get(&ChangeId(request.change_id));
         !request.accept
-            && change.is_some_and(|one| is_plain_join(&one.change) && names(&one.change, own))
+            && change
+                .is_some_and(|record| is_plain_join(&record.change) && names(&record.change, own))
     };
     check(admin, call, &request.ring, is_own_join).await
 }
@@ -70,7 +71,7 @@ fn is_plain_join(change: &Change) -> bool {
 }
 
 fn names(change: &Change, node: &str) -> bool {
-    change.node().is_some_and(|one| one.as_str() == node)
+    change.node().is_some_and(|named| named.as_str() == node)
 }
 
 /// A node may not accept a risk, or drain in steps.

@@ -24,10 +24,10 @@ fn task_for(caller: &Caller) -> NodeTask {
 /// Has the members of a ring that refills its replicas check their stores and report. Returns those that did not.
 pub(super) async fn run(context: &Context, call: &Call, ring: &RingName) -> BTreeSet<NodeId> {
     let mut unchecked: BTreeSet<NodeId> = context.read_state(|state| {
-        let ring = state.rings.get(ring).filter(|one| one.refills_replicas());
-        let members = ring.into_iter().flat_map(|one| one.members.values());
-        let up = members.filter(|one| one.availability == Availability::Up);
-        up.map(|one| one.node_id.clone()).collect()
+        let ring = state.rings.get(ring).filter(|ring| ring.refills_replicas());
+        let members = ring.into_iter().flat_map(|ring| ring.members.values());
+        let up = members.filter(|member| member.availability == Availability::Up);
+        up.map(|member| member.node_id.clone()).collect()
     });
     let results: Vec<_> = unchecked
         .iter()

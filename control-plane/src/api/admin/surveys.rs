@@ -105,7 +105,7 @@ fn record(node: &NodeId, entry: &v1::member_survey::Entry) -> Result<Record, Api
     let replicas = entry
         .replicas
         .iter()
-        .map(|one| convert::node_id("surveys.entries.replicas", one));
+        .map(|replica| convert::node_id("surveys.entries.replicas", replica));
     Ok(Record {
         slots: entry.slots.iter().copied().map(Slot).collect(),
         state,

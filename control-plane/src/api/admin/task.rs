@@ -129,7 +129,7 @@ async fn attempt(
             false => Err(ApiError::from(Rejection::NotMember { node: node.clone() })),
         }
     })?;
-    await_members(context, call, |name, one| name == ring && one == node).await?;
+    await_members(context, call, |name, member| name == ring && member == node).await?;
     with_tasks(context, ring, node, |_| ())?;
     if !progress.is_started {
         // The record is committed first, so that no node acts without one.

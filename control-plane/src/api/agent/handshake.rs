@@ -255,7 +255,9 @@ async fn open(
     problem: Option<Problem>,
 ) -> Result<(ControlStream, u64, Welcome), End> {
     let (stream, term) = open_stream(context, hello).await?;
-    let is_healthy = problem.as_ref().is_none_or(|one| !one.severity.is_down());
+    let is_healthy = problem
+        .as_ref()
+        .is_none_or(|problem| !problem.severity.is_down());
     let claimed = membership_hello(hello);
     let may_be_spared = registration::spare(context, &hello.ring, &claimed, is_healthy).await;
     let welcome = registration::admit(context, &hello.ring, &claimed, service, keeps_on_restart)

@@ -316,8 +316,9 @@ impl Session {
             // A stream may outlast its node's removal, and must not renew a lease on reassigned slots.
             let known = state.rings.get(&hello.ring).filter(|known| {
                 let registered = known.registered(&hello.node_id);
-                registered.is_some_and(|one| {
-                    one.birth.0 == hello.birth || one.incarnation == hello.incarnation
+                registered.is_some_and(|registration| {
+                    registration.birth.0 == hello.birth
+                        || registration.incarnation == hello.incarnation
                 })
             });
             known.is_some_and(|known| known.config.safety_window_ms.is_some())

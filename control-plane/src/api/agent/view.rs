@@ -102,8 +102,10 @@ fn skipped(
             checksum,
         });
     stored
-        .filter(|one| {
-            one.generation == ring.generation && sent < one.epoch && one.epoch < ring.epoch
+        .filter(|ancestor| {
+            ancestor.generation == ring.generation
+                && sent < ancestor.epoch
+                && ancestor.epoch < ring.epoch
         })
         .take(MAX_ANCESTORS)
         .map(Into::into)

@@ -156,7 +156,9 @@ mod tests {
 
     fn after<'a>(changes: impl IntoIterator<Item = &'a Change>) -> Contents {
         let mut contents = Contents::of(&Loaded::default());
-        changes.into_iter().for_each(|one| contents.apply(one));
+        changes
+            .into_iter()
+            .for_each(|change| contents.apply(change));
         contents
     }
 

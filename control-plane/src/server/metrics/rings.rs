@@ -158,8 +158,12 @@ impl RingGauges {
 
     fn add_moves(&self, labels: &Labels, ring: &RingState, wall_ms: u64) {
         let moves = &ring.external.moves;
-        let failing = moves.values().filter(|one| one.failure.is_some());
-        let fenced_ms = moves.values().filter_map(|one| one.fenced_ms(wall_ms));
+        let failing = moves
+            .values()
+            .filter(|slot_move| slot_move.failure.is_some());
+        let fenced_ms = moves
+            .values()
+            .filter_map(|slot_move| slot_move.fenced_ms(wall_ms));
         let fenced_seconds = fenced_ms.max().unwrap_or(0) as f64 / 1e3;
         set(&self.moves, labels, moves.len() as f64);
         set(&self.failing_moves, labels, failing.count() as f64);
@@ -178,7 +182,9 @@ impl RingGauges {
             let in_maintenance = ring.maintenance.contains_key(node);
             set(&self.member_up, labels, is_up);
             set(&self.member_maintenance, labels, in_maintenance);
-            let loss = reports.problem(node).and_then(|it| it.data_loss.as_ref());
+            let loss = reports
+                .problem(node)
+                .and_then(|problem| problem.data_loss.as_ref());
             set(&self.member_data_loss, labels, loss.is_some());
             if let Some(report) = reports.node(node)
                 && report.linked

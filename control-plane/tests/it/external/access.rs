@@ -15,7 +15,7 @@ async fn only_an_operator_of_the_ring_moves_slots_and_is_named_in_the_audit_trai
     let servers = pki.cluster(3).await;
     let follower = servers
         .iter()
-        .find(|one| !one.node().standing().is_leader());
+        .find(|server| !server.node().standing().is_leader());
     let client = |identity| Client(pki.channel(identity, follower.unwrap()));
     let own = client("operator/m?ring=x");
     own.bootstrap(&["a"]).await;
@@ -41,7 +41,9 @@ async fn only_an_operator_of_the_ring_moves_slots_and_is_named_in_the_audit_trai
     }
     let listed = client("viewer/v").moves().await.moves;
     assert!(
-        listed.iter().any(|one| one.mover == "operator/m"),
+        listed
+            .iter()
+            .any(|slot_move| slot_move.mover == "operator/m"),
         "{listed:?}"
     );
 

@@ -111,7 +111,7 @@ async fn competing_movers_propose_one_claim_and_a_retry_finds_it() {
         join_all(
             requests
                 .iter()
-                .map(|one| async { client.try_claim(one.clone()).await.unwrap() }),
+                .map(|request| async { client.try_claim(request.clone()).await.unwrap() }),
         )
     };
     let first = round().await;

@@ -83,7 +83,9 @@ fn replaced(history: &History<'_>, ring: &RingState, command: &RingCommand) -> V
         Some(format!("replaces the {name} of {}{origin}", span(old)))
     };
     let settled = || {
-        ring.transition.as_ref().filter(|one| one.settle_now)?;
+        ring.transition
+            .as_ref()
+            .filter(|transition| transition.settle_now)?;
         history.action(history.last(&["settle_transition"], ""))
     };
     match command {
@@ -151,13 +153,16 @@ fn replaced(history: &History<'_>, ring: &RingState, command: &RingCommand) -> V
         RingCommand::Abort { change } => {
             let mut notes = prefixed("aborts", history.change(*change));
             let running = ring.transition.as_ref();
-            if running.is_some_and(|one| one.changes.contains(change)) {
+            if running.is_some_and(|transition| transition.changes.contains(change)) {
                 notes.extend(prefixed("overrides", settled()));
             }
             notes
         }
         RingCommand::Settle => {
-            let running = ring.transition.iter().flat_map(|one| &one.changes);
+            let running = ring
+                .transition
+                .iter()
+                .flat_map(|transition| &transition.changes);
             let mut notes = prefixed("settles", history.list(running.copied()));
             notes.extend(prefixed("repeats", settled()));
             notes
@@ -169,7 +174,7 @@ fn replaced(history: &History<'_>, ring: &RingState, command: &RingCommand) -> V
         RingCommand::Rebuild { node, .. } => {
             let earlier = ring
                 .registered(node)
-                .filter(|one| one.lost || one.rebuilding);
+                .filter(|registration| registration.lost || registration.rebuilding);
             let origin = history.origin(history.last(&["replace_node"], &format!("by={node}")));
             let rebuild = earlier.map(|_| format!("the unfinished rebuild of {node}{origin}"));
             prefixed("repeats", rebuild)

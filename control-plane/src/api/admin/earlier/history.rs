@@ -138,7 +138,10 @@ impl<'a> History<'a> {
     pub(super) fn change(&self, id: ChangeId) -> Option<String> {
         let ring = self.ring?;
         let ChangeRecord { change, phase, .. } = ring.changes.get(&id)?;
-        let withdrawn = ring.transition.as_ref().and_then(|one| one.withdrawn);
+        let withdrawn = ring
+            .transition
+            .as_ref()
+            .and_then(|transition| transition.withdrawn);
         let (state, is_aborted) = match phase {
             ChangePhase::Queued => ("queued", false),
             ChangePhase::Running(_) if withdrawn == Some(id) => ("rolling back", true),
@@ -265,7 +268,9 @@ impl<'a> History<'a> {
         let arguments = [format!("old_id={old}"), format!("id={new}")];
         let record = self.records().find(|record| {
             record.action.name == "replace_server"
-                && arguments.iter().all(|one| has_argument(record, one))
+                && arguments
+                    .iter()
+                    .all(|argument| has_argument(record, argument))
         });
         self.action(record)
     }
@@ -318,7 +323,7 @@ fn has_argument(record: &Record, argument: &str) -> bool {
     let any_value = argument.ends_with('=');
     let mut found = record.action.details.split(' ');
     argument.is_empty()
-        || found.any(|one| one == argument || (any_value && one.starts_with(argument)))
+        || found.any(|word| word == argument || (any_value && word.starts_with(argument)))
 }
 
 /// Whether a change makes `node` join or leave the ring.

@@ -25,7 +25,7 @@ pub(super) fn explain(history: &History<'_>, error: &ApiError) -> Option<Explana
         ApiError::Rejected(rejection) => {
             let opposite = opposite(history, rejection);
             conflicts = opposite.is_some();
-            let earlier = opposite.map_or_else(|| causes(history, rejection), |one| vec![one]);
+            let earlier = opposite.map_or_else(|| causes(history, rejection), |cause| vec![cause]);
             (earlier, restate(history, rejection))
         }
         ApiError::Servers(error) => {
@@ -70,15 +70,15 @@ fn opposite(history: &History<'_>, rejection: &Rejection) -> Option<String> {
         Rejection::NothingToSettle => {
             let started = history
                 .changes()
-                .filter(|(_, one)| one.transition.is_some());
-            let (id, last) = started.max_by_key(|(_, one)| one.transition)?;
+                .filter(|(_, record)| record.transition.is_some());
+            let (id, last) = started.max_by_key(|(_, record)| record.transition)?;
             history
                 .change(id)
                 .filter(|_| last.phase == ChangePhase::Aborted)
         }
         Rejection::PlanCommitted { plan, .. } => {
             let undone = ring.plans.get(plan)?.committed.iter().find(|id| {
-                let phase = ring.changes.get(*id).map(|one| &one.phase);
+                let phase = ring.changes.get(*id).map(|record| &record.phase);
                 matches!(phase, Some(ChangePhase::Aborted | ChangePhase::Refused(_)))
             })?;
             history.change(*undone)

@@ -166,10 +166,10 @@ impl Claimant {
             let movers = &mut reports.movers;
             movers.heard(&self.mover, now_ms);
             if let Some(id) = self.only {
-                let one = ring.external.moves.get(&id);
+                let slot_move = ring.external.moves.get(&id);
                 return Ok(Offer::Ready(
                     id,
-                    one.ok_or(Rejection::UnknownMove { id })?.task,
+                    slot_move.ok_or(Rejection::UnknownMove { id })?.task,
                 ));
             }
             if let Some((id, task)) = movers.offer(state, ring, now_ms) {

@@ -44,7 +44,7 @@ pub(super) async fn finish(
         claimed = claimed_move(context, name, token);
     }
     let done = claimed.filter(|_| request.result() == Reported::Done);
-    let call = match done.and_then(|(id, one)| audited_effect(id, &one)) {
+    let call = match done.and_then(|(id, slot_move)| audited_effect(id, &slot_move)) {
         Some((action, details)) => audit::with_effect(call, action, name, details)?,
         None => call.clone(),
     };
@@ -67,8 +67,8 @@ pub(super) async fn finish(
 fn claimed_move(context: &Context, name: &RingName, token: Token) -> Option<(MoveId, Move)> {
     context.read_state(|state| {
         let external = &state.rings.get(name)?.external;
-        let (id, one) = external.claimed(|claim| claim.token == token)?;
-        Some((id, one.clone()))
+        let (id, slot_move) = external.claimed(|claim| claim.token == token)?;
+        Some((id, slot_move.clone()))
     })
 }
 
@@ -110,17 +110,17 @@ fn request_id(name: &RingName, token: Token, result: Reported) -> RequestId {
 }
 
 /// The action and details to audit when the move's task succeeds, if that is irreversible.
-fn audited_effect(id: MoveId, one: &Move) -> Option<(&'static str, String)> {
-    let action = match one.task {
+fn audited_effect(id: MoveId, slot_move: &Move) -> Option<(&'static str, String)> {
+    let action = match slot_move.task {
         Task::Fence => SWITCH_SLOTS,
         Task::Delete => DELETE_COPY,
         _ => return None,
     };
-    let claim = one.claim.as_ref()?;
+    let claim = slot_move.claim.as_ref()?;
     let mut details = vec![format!("move={id} token={}", claim.token)];
-    details.extend(one.source.iter().map(|node| format!("source={node}")));
-    details.extend(one.target.iter().map(|node| format!("target={node}")));
-    let slots = Spans::of(one.slots.iter().copied()).quote();
+    details.extend(slot_move.source.iter().map(|node| format!("source={node}")));
+    details.extend(slot_move.target.iter().map(|node| format!("target={node}")));
+    let slots = Spans::of(slot_move.slots.iter().copied()).quote();
     details.push(format!("mover={:?} slots={slots}", claim.mover));
     Some((action, details.join(" ")))
 }

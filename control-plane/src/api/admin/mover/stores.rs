@@ -57,13 +57,13 @@ pub(super) async fn audit(
             check_text("notices", notice)?;
         }
         let mut findings = BTreeMap::new();
-        for one in &request.findings {
-            check_text("message", &one.message)?;
+        for finding in &request.findings {
+            check_text("message", &finding.message)?;
             // A member may have left during the audit.
-            if let Ok(node) = one.node.parse::<NodeId>()
+            if let Ok(node) = finding.node.parse::<NodeId>()
                 && ring.members.contains_key(&node)
             {
-                findings.insert(node, (one.diverged, one.message.clone()));
+                findings.insert(node, (finding.diverged, finding.message.clone()));
             }
         }
         context.streams.with_reports(name, |reports| {
@@ -89,7 +89,10 @@ pub(super) async fn audit(
 }
 
 fn take_sizes(context: &Context, name: &RingName, sizes: &[v1::StoreSize]) -> Result<(), ApiError> {
-    if sizes.iter().any(|one| one.slots.len() != one.bytes.len()) {
+    if sizes
+        .iter()
+        .any(|size| size.slots.len() != size.bytes.len())
+    {
         return Err(ApiError::field(
             "sizes",
             "expected one number of bytes for each slot",
@@ -97,14 +100,14 @@ fn take_sizes(context: &Context, name: &RingName, sizes: &[v1::StoreSize]) -> Re
     }
     context.read_state(|state| {
         let (ring, now_ms) = (running_ring(state, name)?, context.clock.now_ms());
-        for one in sizes {
-            let slots = one.slots.iter().copied().map(Slot);
+        for reported in sizes {
+            let slots = reported.slots.iter().copied().map(Slot);
             let size = StoreSize {
-                epoch: Epoch(one.epoch),
-                slots: slots.zip(one.bytes.iter().copied()).collect(),
-                room_bytes: one.room_bytes,
+                epoch: Epoch(reported.epoch),
+                slots: slots.zip(reported.bytes.iter().copied()).collect(),
+                room_bytes: reported.room_bytes,
             };
-            let node = convert::node_id("node", &one.node)?;
+            let node = convert::node_id("node", &reported.node)?;
             context.streams.with_reports(name, |reports| {
                 reports.movers.sizes.take(ring, &node, &size, now_ms)
             });
