@@ -33,14 +33,15 @@ pub fn cache_copies(
         if sets.old.first().is_none_or(|source| dead.contains(source)) {
             continue;
         }
-        for member in sets.gainers().filter_map(|one| ring.by_handle(one)) {
+        for member in sets.gainers().filter_map(|handle| ring.by_handle(handle)) {
             total += 1;
             let report = current(ring, reports, &member.node_id);
-            let Some(replica) = report.and_then(|one| one.slots.get(&(session, *slot))) else {
+            let Some(replica) = report.and_then(|report| report.slots.get(&(session, *slot)))
+            else {
                 continue;
             };
-            let loss = report.and_then(|one| one.warm_up_loss);
-            let is_purged = loss.is_some_and(|it| it.session == session && it.purged);
+            let loss = report.and_then(|report| report.warm_up_loss);
+            let is_purged = loss.is_some_and(|loss| loss.session == session && loss.purged);
             if replica.copied.is_some() && !is_purged {
                 copies.copied += 1;
             } else if is_overdue || reports.problem(&member.node_id).is_some() {
@@ -75,10 +76,12 @@ impl Observed<'_> {
         }
         let running = || {
             ring.open_changes()
-                .filter(|(_, one)| matches!(one.phase, ChangePhase::Running(_)))
+                .filter(|(_, record)| matches!(record.phase, ChangePhase::Running(_)))
         };
         // A member that is dead or stopping cannot keep its slots.
-        if running().any(|(_, one)| one.by != Requester::Operator || one.removal().is_some()) {
+        if running()
+            .any(|(_, record)| record.by != Requester::Operator || record.removal().is_some())
+        {
             return None;
         }
         let detail = Detail::CopiesMissing {

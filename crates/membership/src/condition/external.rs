@@ -174,9 +174,9 @@ impl Observed<'_> {
             .external
             .moves
             .values()
-            .filter(|one| one.is_first_activation());
+            .filter(|slot_move| slot_move.is_first_activation());
         let mut nodes = first
-            .flat_map(|one| &one.target)
+            .flat_map(|slot_move| &slot_move.target)
             .filter(|node| !ring.is_force_removed(node));
         if let Some(node) = nodes.next() {
             let count = 1 + nodes.count();
@@ -199,8 +199,9 @@ impl Observed<'_> {
     fn audited_stores(self, found: &mut Vec<Condition>) {
         let ring = self.ring;
         let audit = self.reports.movers.audit.as_ref();
-        let current = audit.filter(|it| it.generation == ring.generation);
-        for (node, (has_diverged, message)) in current.into_iter().flat_map(|it| &it.findings) {
+        let current = audit.filter(|audit| audit.generation == ring.generation);
+        for (node, (has_diverged, message)) in current.into_iter().flat_map(|audit| &audit.findings)
+        {
             if ring.members.contains_key(node) && (*has_diverged || !ring.is_down(node)) {
                 let detail = ExternalDetail::Audited {
                     has_diverged: *has_diverged,
@@ -220,26 +221,30 @@ impl Observed<'_> {
     fn waiting_moves(self, state: &State, found: &mut Vec<Condition>) {
         // By the member that is down, or `None` for the hold, and by whether the task is a deletion.
         let mut blocked: BTreeMap<(Option<NodeId>, bool), Vec<Slot>> = BTreeMap::new();
-        for (id, one, wait) in self.reports.movers.waits(state, self.ring, self.now_ms) {
-            let runs = one.origin == Origin::Transition && one.task != Task::Delete;
+        for (id, slot_move, wait) in self.reports.movers.waits(state, self.ring, self.now_ms) {
+            let runs = slot_move.origin == Origin::Transition && slot_move.task != Task::Delete;
             match wait {
                 Some(Wait::Down(node)) if !self.ring.is_force_removed(&node) => {
                     blocked
-                        .entry((Some(node), one.task == Task::Delete))
+                        .entry((Some(node), slot_move.task == Task::Delete))
                         .or_default()
-                        .extend(&one.slots);
+                        .extend(&slot_move.slots);
                 }
-                Some(Wait::Held) if runs => {
-                    blocked.entry((None, false)).or_default().extend(&one.slots)
-                }
-                wait if runs && one.failure.is_none() && one.fenced_since_ms.is_none() => {
+                Some(Wait::Held) if runs => blocked
+                    .entry((None, false))
+                    .or_default()
+                    .extend(&slot_move.slots),
+                wait if runs
+                    && slot_move.failure.is_none()
+                    && slot_move.fenced_since_ms.is_none() =>
+                {
                     let running = ExternalDetail::Running {
-                        title: self.title(id, one),
-                        task: one.task,
-                        mover: one.claim.as_ref().map(|claim| claim.mover.clone()),
+                        title: self.title(id, slot_move),
+                        task: slot_move.task,
+                        mover: slot_move.claim.as_ref().map(|claim| claim.mover.clone()),
                         wait,
                     };
-                    found.push(running.of(one));
+                    found.push(running.of(slot_move));
                 }
                 _ => {}
             }
@@ -260,35 +265,42 @@ impl Observed<'_> {
 
     fn troubled_moves(self, found: &mut Vec<Condition>) {
         let mut failing: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (&id, one) in &self.ring.external.moves {
-            if let Some(since_ms) = one.fenced_since_ms {
+        for (&id, slot_move) in &self.ring.external.moves {
+            if let Some(since_ms) = slot_move.fenced_since_ms {
                 let fenced = ExternalDetail::Fenced {
-                    title: self.title(id, one),
-                    task: one.task,
+                    title: self.title(id, slot_move),
+                    task: slot_move.task,
                 };
-                found.push(fenced.of(one).with_since(Some(Since::WallMs(since_ms))));
+                found.push(
+                    fenced
+                        .of(slot_move)
+                        .with_since(Some(Since::WallMs(since_ms))),
+                );
             }
-            if let Some(failure) = &one.failure {
+            if let Some(failure) = &slot_move.failure {
                 // The advice about a deletion depends on its node.
-                let node = one.source.as_ref().filter(|_| one.task == Task::Delete);
+                let node = slot_move
+                    .source
+                    .as_ref()
+                    .filter(|_| slot_move.task == Task::Delete);
                 failing
-                    .entry((failure.task, node, one.heir(), &failure.error))
+                    .entry((failure.task, node, slot_move.heir(), &failure.error))
                     .or_default()
-                    .push((id, one, failure));
+                    .push((id, slot_move, failure));
             }
         }
         for alike in failing.values().take(LISTED_FAILURES).rev() {
-            let (id, one, failure) = alike[0];
+            let (id, slot_move, failure) = alike[0];
             let detail = ExternalDetail::Failing {
-                title: self.title(id, one),
+                title: self.title(id, slot_move),
                 failure: failure.clone(),
-                waiver: self.waiver(one),
-                heirs: self.suspected_heirs(one, failure),
+                waiver: self.waiver(slot_move),
+                heirs: self.suspected_heirs(slot_move, failure),
                 others: alike.len() - 1,
-                is_cleanup: one.task == Task::Delete,
+                is_cleanup: slot_move.task == Task::Delete,
             };
-            let slots = alike.iter().flat_map(|(_, one, _)| &one.slots);
-            found.push(detail.of(one).with_slots(slots.copied()));
+            let slots = alike.iter().flat_map(|(_, other, _)| &other.slots);
+            found.push(detail.of(slot_move).with_slots(slots.copied()));
         }
     }
 
@@ -315,8 +327,11 @@ impl Observed<'_> {
         heirs.into_iter().collect()
     }
 
-    fn waiver(self, one: &Move) -> Option<Waiver> {
-        let node = one.source.as_ref().filter(|_| one.task == Task::Delete)?;
+    fn waiver(self, slot_move: &Move) -> Option<Waiver> {
+        let node = slot_move
+            .source
+            .as_ref()
+            .filter(|_| slot_move.task == Task::Delete)?;
         if self.ring.members.contains_key(node) || self.ring.joins(node) {
             drained(self.ring, node).map(|_| Waiver::Remove)
         } else {
@@ -329,10 +344,10 @@ impl Observed<'_> {
 #[must_use]
 pub fn store_notices(ring: &RingState, reports: &Reports) -> Vec<Condition> {
     let audit = reports.movers.audit.iter();
-    let current = audit.filter(|it| it.generation == ring.generation);
-    let notices = current.flat_map(|it| it.notices.iter().cloned());
+    let current = audit.filter(|audit| audit.generation == ring.generation);
+    let notices = current.flat_map(|audit| audit.notices.iter().cloned());
     notices
-        .map(|it| ExternalDetail::Notice(it).at(None))
+        .map(|notice| ExternalDetail::Notice(notice).at(None))
         .collect()
 }
 
@@ -344,10 +359,10 @@ impl ExternalDetail {
         }
     }
 
-    fn of(self, one: &Move) -> Condition {
-        self.at(one.target.as_ref().or(one.source.as_ref()))
-            .with_slots(one.slots.iter().copied())
-            .with_since(Some(Since::WallMs(one.since_ms)))
+    fn of(self, slot_move: &Move) -> Condition {
+        self.at(slot_move.target.as_ref().or(slot_move.source.as_ref()))
+            .with_slots(slot_move.slots.iter().copied())
+            .with_since(Some(Since::WallMs(slot_move.since_ms)))
     }
 
     pub(super) fn is_cleanup(&self) -> bool {

@@ -196,11 +196,11 @@ pub fn conditions_with(
 pub fn removal_notices(ring: &RingState, wall_ms: u64) -> Vec<Condition> {
     let recent = ring
         .completed_auto_removals()
-        .filter(|one| wall_ms.abs_diff(one.at_ms) < REMOVAL_NOTICE_MS);
+        .filter(|removal| wall_ms.abs_diff(removal.at_ms) < REMOVAL_NOTICE_MS);
     let mut notices: Vec<_> = recent
-        .map(|one| {
-            Condition::at(&one.node, Detail::NodeAutoRemoved)
-                .with_since(Some(Since::WallMs(one.at_ms)))
+        .map(|removal| {
+            Condition::at(&removal.node, Detail::NodeAutoRemoved)
+                .with_since(Some(Since::WallMs(removal.at_ms)))
         })
         .collect();
     notices.reverse();
@@ -214,7 +214,8 @@ pub fn removal_notices(ring: &RingState, wall_ms: u64) -> Vec<Condition> {
 pub fn sentences(conditions: &[Condition]) -> Vec<String> {
     // A full cache evicts keys all the time.
     let hidden = [Code::NodeDeclaredDead, Code::ReplicaDroppedKeys];
-    let is_shown = |one: &&Condition| !one.is_recoverable() && !hidden.contains(&one.code());
+    let is_shown =
+        |condition: &&Condition| !condition.is_recoverable() && !hidden.contains(&condition.code());
     let shown = conditions.iter().filter(is_shown);
     shown.map(ToString::to_string).collect()
 }
@@ -223,7 +224,9 @@ pub fn sentences(conditions: &[Condition]) -> Vec<String> {
 #[must_use]
 pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<String> {
     let mut found = conditions(state, ring, reports, now_ms);
-    found.retain(|one| !one.is_reset() && !one.is_cleanup() && !one.is_missing_keys());
+    found.retain(|condition| {
+        !condition.is_reset() && !condition.is_cleanup() && !condition.is_missing_keys()
+    });
     sentences(&found)
 }
 
@@ -263,12 +266,13 @@ impl<'a> Observed<'a> {
     }
 
     fn allows(self, node: &NodeId, purpose: Purpose) -> bool {
-        self.health(node).is_some_and(|one| one.allows(purpose))
+        self.health(node)
+            .is_some_and(|health| health.allows(purpose))
     }
 
     fn is_connected(self, node: &NodeId) -> bool {
         self.health(node)
-            .is_some_and(|one| !one.has(Fault::NotConnected))
+            .is_some_and(|health| !health.has(Fault::NotConnected))
     }
 
     fn is_stopped(self, node: &NodeId) -> bool {

@@ -21,10 +21,10 @@ impl Observed<'_> {
             _ if ring.is_force_removed(node) => {
                 found.push(Condition::at(node, Detail::NodeDeclaredDead));
             }
-            Some(one) if one.lost && !is_connected => {
+            Some(registration) if registration.lost && !is_connected => {
                 found.push(Condition::at(node, Detail::RebuildPending));
             }
-            Some(one) if one.rebuilding => {
+            Some(registration) if registration.rebuilding => {
                 let report = current(ring, self.reports, node);
                 let left = report.map_or(0, |report| report.untrusted.len());
                 found.push(Condition::at(node, Detail::NodeRebuilding).with_count(left));
@@ -54,7 +54,10 @@ impl Observed<'_> {
             found.push(condition.with_since(Some(Since::WallMs(reset.at_ms))));
         }
         if let since @ Some(_) = self.stalled_since(node) {
-            let problem = self.reports.problem(node).map(|one| one.message.clone());
+            let problem = self
+                .reports
+                .problem(node)
+                .map(|problem| problem.message.clone());
             found.push(Condition::at(node, Detail::DiskStalled { problem }).with_since(since));
         }
         found.extend(self.occupied_store(node));
@@ -110,7 +113,10 @@ impl Observed<'_> {
     /// A cache member's replicas that wait for a refill, or are in one.
     pub(super) fn refill(self, node: &NodeId, found: &mut Vec<Condition>) {
         let ring = self.ring;
-        if let Some(health) = self.health(node).filter(|one| one.has(Fault::Unfilled)) {
+        if let Some(health) = self
+            .health(node)
+            .filter(|health| health.has(Fault::Unfilled))
+        {
             let mut slots: Vec<_> = ring.refilling_slots(health.member.handle).collect();
             let is_running = !slots.is_empty() && ring.paused.is_none();
             slots.extend(ring.refills.waiting.get(node).into_iter().flatten());
@@ -118,7 +124,7 @@ impl Observed<'_> {
                 health
                     .unrecorded_loss()
                     .iter()
-                    .flat_map(|one| one.slots.slots()),
+                    .flat_map(|loss| loss.slots.slots()),
             );
             found.push(
                 Condition::at(node, Detail::ReplicaRefilling { is_running }).with_slots(slots),
@@ -142,7 +148,9 @@ impl Observed<'_> {
                 Gap::Routine => Detail::ReplicaDroppedKeys,
             };
             let member = self.ring.by_handle(member);
-            found.extend(member.map(|one| Condition::at(&one.node_id, detail).with_slots(slots)));
+            found.extend(
+                member.map(|member| Condition::at(&member.node_id, detail).with_slots(slots)),
+            );
         }
     }
 
@@ -182,8 +190,9 @@ impl Observed<'_> {
             stopped.retain(|node| self.can_restart(node));
             let mut old = replicas.clone();
             old.retain(|node| {
-                self.health(node)
-                    .is_some_and(|one| outage.slots.iter().any(|slot| one.awaits_repair(*slot)))
+                self.health(node).is_some_and(|health| {
+                    outage.slots.iter().any(|slot| health.awaits_repair(*slot))
+                })
             });
             let mut full = replicas.clone();
             full.retain(|node| self.full_since(node).is_some());
@@ -238,7 +247,11 @@ impl Observed<'_> {
                 let copies = ring.retained.iter().filter(|copies| copies.node == *node);
                 found.push(
                     Condition::at(node, Detail::DrainedNodeDown)
-                        .with_count(copies.map(|one| one.kept.len() + one.permitted.len()).sum())
+                        .with_count(
+                            copies
+                                .map(|copies| copies.kept.len() + copies.permitted.len())
+                                .sum(),
+                        )
                         .with_since(self.unresponsive_since(node)),
                 );
             }

@@ -67,7 +67,7 @@ impl Observed<'_> {
         {
             let removed = auto_remove::counted(state, ring)
                 .into_iter()
-                .map(|one| (one.node.clone(), one.left_ms(state.ring_time_ms)))
+                .map(|removal| (removal.node.clone(), removal.left_ms(state.ring_time_ms)))
                 .collect();
             found.push(Condition::new(Detail::AutoRemoveSuspended { removed }));
         }

@@ -34,8 +34,8 @@ impl Observed<'_> {
             found.push(Condition::at(node, Detail::NodeProblem { problem }));
         }
         for (node, probe) in unverified_joiners(transition, reports) {
-            let is_unreachable = |one: &Condition| {
-                one.code() == Code::NodeUnreachable && one.node.as_ref() == Some(node)
+            let is_unreachable = |condition: &Condition| {
+                condition.code() == Code::NodeUnreachable && condition.node.as_ref() == Some(node)
             };
             if !reports.node(node).is_some_and(|report| report.linked) {
                 let heard = self.heard(node);
@@ -49,10 +49,10 @@ impl Observed<'_> {
             .forced_removals()
             .filter_map(|(node, _)| ring.members.get(node));
         // A safety window has its own condition.
-        let unfenced = dead.filter(|one| {
-            ring.config.safety_window_ms.is_none() && removal::blocks_failover(ring, one)
+        let unfenced = dead.filter(|member| {
+            ring.config.safety_window_ms.is_none() && removal::blocks_failover(ring, member)
         });
-        let unfenced: Vec<_> = unfenced.map(|one| &one.node_id).collect();
+        let unfenced: Vec<_> = unfenced.map(|member| &member.node_id).collect();
         found.extend(
             unfenced
                 .iter()
@@ -105,7 +105,7 @@ impl Observed<'_> {
             && ring
                 .members
                 .get(node)
-                .is_some_and(|one| transition.lists(one.handle))
+                .is_some_and(|member| transition.lists(member.handle))
         {
             let change = transition.changes.first().copied();
             return Some(at(Detail::OnlyReplicaDown { change }));
@@ -116,7 +116,7 @@ impl Observed<'_> {
             return unfenced.then(|| at(Detail::RemovalUnfenced));
         }
         if let Missing::Ranges(count, proof) = gap.what
-            && let Some(report) = current(ring, self.reports, node).filter(|one| one.linked)
+            && let Some(report) = current(ring, self.reports, node).filter(|report| report.linked)
             && report.is_low_on_space()
             && (proof == Proof::Copied || (report.full && proof != Proof::Staged))
         {
@@ -126,7 +126,7 @@ impl Observed<'_> {
         let (count, lag) = match gap.what {
             Missing::Ranges(count, proof) => {
                 let report = current(ring, self.reports, node).filter(|_| proof == Proof::Digests);
-                let lag = report.and_then(|one| worst_lag(one, transition.session()));
+                let lag = report.and_then(|report| worst_lag(report, transition.session()));
                 (count, lag)
             }
             Missing::Link | Missing::Ack(_) => (0, None),
@@ -136,7 +136,7 @@ impl Observed<'_> {
             .iter()
             .filter(|source| {
                 self.health(source)
-                    .is_some_and(|one| one.liveness() != LivenessState::Up)
+                    .is_some_and(|health| health.liveness() != LivenessState::Up)
             })
             .map(|source| (source.clone(), self.heard(source)))
             .collect();
@@ -162,7 +162,7 @@ impl Observed<'_> {
         let joins = |id: &ChangeId| {
             ring.changes
                 .get(id)
-                .is_some_and(|one| one.change.joiner() == Some(node))
+                .is_some_and(|record| record.change.joiner() == Some(node))
         };
         transition.changes.iter().copied().find(joins)
     }
@@ -232,7 +232,9 @@ impl Observed<'_> {
         for (slot, since_ms) in busy.filter(|(slot, _)| transition.target.contains_key(slot)) {
             let owner = self.ring.by_handle(self.ring.slots.list(slot)[0]);
             // A stopped node answers no release either, and has its own condition.
-            if let Some(owner) = owner.filter(|one| self.allows(&one.node_id, Purpose::Running)) {
+            if let Some(owner) =
+                owner.filter(|member| self.allows(&member.node_id, Purpose::Running))
+            {
                 let (slots, age_ms) = by_owner.entry(&owner.node_id).or_default();
                 slots.push(slot);
                 *age_ms = self.now_ms.saturating_sub(since_ms).max(*age_ms);

@@ -70,7 +70,9 @@ pub(super) fn decide(
             .flat_map(|slot| ring.sets(*slot).losers())
             .collect();
         for node in &transition.draining {
-            let keeps = ring.handle(node).is_some_and(|one| outgoing.contains(&one))
+            let keeps = ring
+                .handle(node)
+                .is_some_and(|handle| outgoing.contains(&handle))
                 || ring.retained.iter().any(|copies| copies.node == *node);
             if !keeps || ring.is_force_removed(node) {
                 events.push(Event::MemberRemoved { node: node.clone() });
@@ -117,8 +119,8 @@ pub(super) fn record_cold(
     cold: ColdMove,
 ) -> Result<Decision, Rejection> {
     let recorded = vec![Event::ColdRecorded(id, cold)].into();
-    let is_known =
-        ring.changes.values().any(|one| one.belongs_to(id)) || ring.balance.round_of(id).is_some();
+    let is_known = ring.changes.values().any(|record| record.belongs_to(id))
+        || ring.balance.round_of(id).is_some();
     if cold.is_recounted && is_known {
         return Ok(recorded);
     }
@@ -177,7 +179,10 @@ fn check(
             });
         }
     }
-    let named = evidence.copies.iter().map(|one| (&one.gainer, one.ranges));
+    let named = evidence
+        .copies
+        .iter()
+        .map(|copy| (&copy.gainer, copy.ranges));
     let expected = barrier.copies.iter();
     let expected = expected.map(|(node, sources)| (node, evidence::ranges_of(sources)));
     if !named.eq(expected) {

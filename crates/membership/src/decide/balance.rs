@@ -134,6 +134,6 @@ fn checked_target(ring: &RingState, moves: &Moves) -> Result<Vec<SlotChange>, Re
             target.push(SlotChange { slot, to });
         }
     }
-    target.sort_by_key(|one| one.slot);
+    target.sort_by_key(|change| change.slot);
     Ok(target)
 }

@@ -37,7 +37,11 @@ pub(super) fn decide(
         // replica.
         let wanted = ring.last_changes[slot.index()];
         let late = |handle: &&Handle| acked.get(*handle).is_none_or(|acked| *acked < wanted);
-        if let Some(member) = to.iter().find(late).and_then(|one| ring.by_handle(*one)) {
+        if let Some(member) = to
+            .iter()
+            .find(late)
+            .and_then(|handle| ring.by_handle(*handle))
+        {
             let reason = EvidenceFault::Epoch {
                 node: member.node_id.clone(),
                 found: acked.get(&member.handle).copied().unwrap_or_default(),

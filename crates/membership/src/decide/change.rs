@@ -69,7 +69,7 @@ pub(super) fn mark(mut decision: Decision, event: fn(ChangeId) -> Event) -> Deci
     let marks: Vec<_> = decision
         .events
         .iter()
-        .filter_map(|it| match it {
+        .filter_map(|decided| match decided {
             Event::ChangeAccepted { id, .. } => Some(event(*id)),
             _ => None,
         })
@@ -87,7 +87,7 @@ pub(super) fn refuse_join(
     let queued = ring
         .changes
         .get(&id)
-        .filter(|one| one.phase == ChangePhase::Queued);
+        .filter(|record| record.phase == ChangePhase::Queued);
     let joiner = queued.and_then(ChangeRecord::unconfirmed_joiner);
     let node = joiner
         .ok_or(Rejection::UnknownChange { change: id })?
@@ -169,7 +169,10 @@ fn split_into_steps(
         }
     };
     let expected = fold::after_queue(ring);
-    let from = expected.members.get(node).map_or(0, |one| one.1.get());
+    let from = expected
+        .members
+        .get(node)
+        .map_or(0, |member| member.1.get());
     let (from, to, steps) = (i64::from(from), i64::from(to), i64::from(steps));
     let mut parts = Vec::new();
     let mut last = from;

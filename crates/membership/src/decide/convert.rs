@@ -64,7 +64,10 @@ pub(super) fn begin(
             slot_bits: to.slot_bits,
             ..ring.config.clone()
         };
-        strategy::check(&doubled, ring.candidates().iter().map(|one| one.weight))?;
+        strategy::check(
+            &doubled,
+            ring.candidates().iter().map(|candidate| candidate.weight),
+        )?;
     }
     suspension::moves(ring)?;
     if to.hash != now.hash {
@@ -126,27 +129,27 @@ pub(super) fn finish(
 
 /// Checks that the current incarnation of every member has acknowledged `begun`, and so stopped serving.
 fn check(ring: &RingState, begun: Epoch, evidence: &[NodeEvidence]) -> Result<(), EvidenceFault> {
-    let named = evidence.iter().map(|one| &one.node);
+    let named = evidence.iter().map(|node_evidence| &node_evidence.node);
     if !named.eq(ring.members.keys()) {
         return Err(EvidenceFault::Nodes);
     }
-    for one in evidence {
-        if !ring.has_incarnation(&one.node, one.incarnation) {
-            return Err(EvidenceFault::Incarnation(one.node.clone()));
+    for node_evidence in evidence {
+        if !ring.has_incarnation(&node_evidence.node, node_evidence.incarnation) {
+            return Err(EvidenceFault::Incarnation(node_evidence.node.clone()));
         }
         if ring
             .repartition
             .as_ref()
-            .is_some_and(|running| running.session != one.session)
+            .is_some_and(|running| running.session != node_evidence.session)
         {
-            return Err(EvidenceFault::Session(one.node.clone()));
+            return Err(EvidenceFault::Session(node_evidence.node.clone()));
         }
-        if one.acked_epoch < begun {
-            let node = one.node.clone();
+        if node_evidence.acked_epoch < begun {
+            let node = node_evidence.node.clone();
             return Err(EvidenceFault::Epoch {
                 node,
                 wanted: begun,
-                found: one.acked_epoch,
+                found: node_evidence.acked_epoch,
             });
         }
     }

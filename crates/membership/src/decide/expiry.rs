@@ -39,7 +39,7 @@ pub(super) fn reassign(
         return Err(Rejection::NoWindow { change });
     };
     let owned = ring.owned_by(ring.member(dead)?.handle);
-    if !owned.eq(lists.iter().map(|one| one.slot)) {
+    if !owned.eq(lists.iter().map(|change| change.slot)) {
         return Err(Rejection::StaleTarget);
     }
     check_heirs(ring, lists, |_| true)?;

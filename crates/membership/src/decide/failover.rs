@@ -157,7 +157,10 @@ pub(super) fn succeed(
         if !may_succeed(ring, *slot, successor, rules) {
             return fault(*slot, BatchFault::NotInTarget);
         }
-        let found = list.iter().filter(|one| counted.contains(one)).count();
+        let found = list
+            .iter()
+            .filter(|handle| counted.contains(handle))
+            .count();
         let needed = needed(ring, w, *slot);
         if found < needed {
             return fault(*slot, quorum(found, needed));

@@ -164,7 +164,9 @@ fn begin(
         }
         if ring.capabilities().switches_by_batch {
             let running = ring.transition.as_ref();
-            if old == new || sets.new != [new] || !running.is_some_and(|one| one.switches_batches())
+            if old == new
+                || sets.new != [new]
+                || !running.is_some_and(|transition| transition.switches_batches())
             {
                 return fault(BatchFault::NotInTarget);
             }

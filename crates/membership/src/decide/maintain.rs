@@ -63,7 +63,11 @@ pub(super) fn restart(
     for_ms: Option<u64>,
 ) -> Result<Decision, Rejection> {
     ring.member(node)?;
-    if ring.maintenance.get(node).is_some_and(|one| !one.by_node) {
+    if ring
+        .maintenance
+        .get(node)
+        .is_some_and(|maintenance| !maintenance.by_node)
+    {
         return Ok(Decision::default());
     }
     let until_ms = for_ms.map(|for_ms| now_ms + for_ms.clamp(1, MAX_RESTART_MS));

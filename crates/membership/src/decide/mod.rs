@@ -310,9 +310,9 @@ fn decide_shared(
         } => advance::salvage(ring, *transition, failed, evidence),
         RingCommand::RefuseJoin { change, keys } => change::refuse_join(ring, *change, *keys),
         RingCommand::AcceptUnreadable(command) => decide_ring(state, name, ring, command)
-            .map(|it| change::mark(it, Event::UnreadableAccepted)),
+            .map(|decision| change::mark(decision, Event::UnreadableAccepted)),
         RingCommand::KeepForeignKeys(command) => decide_ring(state, name, ring, command)
-            .map(|it| change::mark(it, Event::ForeignKeysKept)),
+            .map(|decision| change::mark(decision, Event::ForeignKeysKept)),
         RingCommand::AbortUnreadable { transition, node } => {
             unreadable::abort(ring, *transition, node)
         }

@@ -13,7 +13,10 @@ use crate::{
 
 /// The ring's record of these retained replicas.
 fn kept<'a>(ring: &'a RingState, copies: &CopySet) -> Result<&'a RetainedCopies, Rejection> {
-    let known = ring.retained.iter().find(|one| one.is_named_by(copies));
+    let known = ring
+        .retained
+        .iter()
+        .find(|retained| retained.is_named_by(copies));
     known.ok_or_else(|| no_such(copies, copies.slots.first().copied().unwrap_or_default()))
 }
 
@@ -127,7 +130,7 @@ impl PossibleSpread {
     pub(crate) fn of(ring: &RingState) -> Self {
         let mut candidates = ring.candidates();
         candidates.retain(|candidate| candidate.weight.get() > 0);
-        let zones: BTreeSet<&Zone> = candidates.iter().map(|one| &one.zone).collect();
+        let zones: BTreeSet<&Zone> = candidates.iter().map(|candidate| &candidate.zone).collect();
         let rf = usize::from(ring.config.replication.rf);
         Self {
             members: rf.min(candidates.len()),

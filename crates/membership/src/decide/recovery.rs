@@ -158,7 +158,11 @@ pub(crate) fn check(state: &State, name: &RingName, ring: &RingState) -> Result<
             .all(|epochs| epochs.len() == count && epochs.iter().all(|epoch| *epoch <= ring.epoch))
         && retained
             .chain(ring.begun_empty.keys())
-            .chain(ring.transition.iter().flat_map(|one| one.origin.keys()))
+            .chain(
+                ring.transition
+                    .iter()
+                    .flat_map(|transition| transition.origin.keys()),
+            )
             .all(|slot| slot.index() < count)
         && ring.pins.iter().all(|(slot, ..)| slot.index() < count);
     if !fits {

@@ -25,7 +25,7 @@ pub(super) fn decide(ring: &RingState, command: &RefillCommand) -> Result<Decisi
                     return Err(Rejection::StaleTarget);
                 }
             }
-            let step = ring.transition.as_ref().map(|one| one.step);
+            let step = ring.transition.as_ref().map(|transition| transition.step);
             if let Some(step) = step.filter(|step| *starts && *step >= Step::Switched) {
                 return Err(Rejection::TooLateToReplan { step });
             }

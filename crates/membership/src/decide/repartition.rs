@@ -66,7 +66,7 @@ fn may_stop(ring: &RingState) -> Result<(), Rejection> {
 
 pub(super) fn stop(ring: &RingState, session: SessionId) -> Result<Decision, Rejection> {
     let running = ring.repartition.as_ref();
-    let running = running.filter(|one| one.session == session);
+    let running = running.filter(|repartition| repartition.session == session);
     let to = Coordinates {
         hash: running.ok_or(Rejection::NotRepartitioning)?.hash,
         slot_bits: ring.config.slot_bits,

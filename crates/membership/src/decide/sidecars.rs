@@ -81,7 +81,9 @@ pub(super) fn evacuate(
     may_start(name, ring)?;
     let is_queued_exit = |id: &ChangeId| {
         let record = ring.changes.get(id);
-        record.is_some_and(|one| one.phase == ChangePhase::Queued && ring.exiting(one).is_some())
+        record.is_some_and(|record| {
+            record.phase == ChangePhase::Queued && ring.exiting(record).is_some()
+        })
     };
     let fold = fold::fold_only(ring, changes);
     let leavers: Vec<_> = fold
@@ -97,7 +99,7 @@ pub(super) fn evacuate(
     if changes.is_empty()
         || !changes.iter().all(is_queued_exit)
         || fold.accepted != changes
-        || !owned.eq(lists.iter().map(|one| one.slot))
+        || !owned.eq(lists.iter().map(|change| change.slot))
     {
         return Err(Rejection::StaleTarget);
     }

@@ -9,7 +9,7 @@ impl RingState {
         let Some(member) = self.members.get(node) else {
             return;
         };
-        self.auto_removals.retain(|one| one.node != *node);
+        self.auto_removals.retain(|removal| removal.node != *node);
         self.auto_removals.push(AutoRemoval {
             node: node.clone(),
             zone: member.zone.clone(),

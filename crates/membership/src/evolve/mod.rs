@@ -119,13 +119,18 @@ impl State {
                 self.ring_time_ms += elapsed_ms;
                 let now_ms = self.ring_time_ms;
                 self.rings.edit_if(
-                    |ring| ring.refills.cold.values().any(|one| one.until_ms <= now_ms),
-                    |ring| ring.refills.cold.retain(|_, one| one.until_ms > now_ms),
+                    |ring| {
+                        ring.refills
+                            .cold
+                            .values()
+                            .any(|cold| cold.until_ms <= now_ms)
+                    },
+                    |ring| ring.refills.cold.retain(|_, cold| cold.until_ms > now_ms),
                 );
-                let lasts = |one: &Maintenance| one.until_ms > now_ms;
+                let lasts = |maintenance: &Maintenance| maintenance.until_ms > now_ms;
                 self.rings.edit_if(
                     |ring| !ring.maintenance.values().all(lasts),
-                    |ring| ring.maintenance.retain(|_, one| lasts(one)),
+                    |ring| ring.maintenance.retain(|_, maintenance| lasts(maintenance)),
                 );
             }
             _ => {}

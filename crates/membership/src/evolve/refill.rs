@@ -61,14 +61,14 @@ impl RingState {
             if sets.owner() == Some(member) && sets.step < Some(Step::Switched) {
                 emptied.extend(sets.gainers());
             }
-            for one in emptied {
-                self.set_waiting(one, slot, true);
+            for handle in emptied {
+                self.set_waiting(handle, slot, true);
             }
         }
     }
 
     fn set_waiting(&mut self, member: Handle, slot: Slot, waits: bool) {
-        if let Some(node) = self.by_handle(member).map(|one| one.node_id.clone()) {
+        if let Some(node) = self.by_handle(member).map(|member| member.node_id.clone()) {
             let slots = self.refills.waiting.entry(node).or_default();
             match waits {
                 true => slots.insert(slot),
@@ -87,20 +87,22 @@ impl RingState {
         now_ms: u64,
     ) {
         let readers = List::from_slice(self.sets(slot).read_set());
-        let up = readers.iter().filter(|one| self.is_up(**one));
-        let best = up.filter_map(|one| self.by_handle(*one)).min_by_key(|one| {
-            (
-                self.awaits_refill(one.handle, slot),
-                losses
-                    .get(&one.node_id)
-                    .is_some_and(|loss| loss.slots.contains(slot)),
-                avoided
-                    .get(&one.node_id)
-                    .is_some_and(|slots| slots.contains(slot)),
-                self.maintenance.contains_key(&one.node_id),
-            )
-        });
-        let Some((next, node)) = best.map(|one| (one.handle, one.node_id.clone())) else {
+        let up = readers.iter().filter(|handle| self.is_up(**handle));
+        let best = up
+            .filter_map(|handle| self.by_handle(*handle))
+            .min_by_key(|member| {
+                (
+                    self.awaits_refill(member.handle, slot),
+                    losses
+                        .get(&member.node_id)
+                        .is_some_and(|loss| loss.slots.contains(slot)),
+                    avoided
+                        .get(&member.node_id)
+                        .is_some_and(|slots| slots.contains(slot)),
+                    self.maintenance.contains_key(&member.node_id),
+                )
+            });
+        let Some((next, node)) = best.map(|member| (member.handle, member.node_id.clone())) else {
             return;
         };
         if self.awaits_refill(next, slot) {
@@ -113,7 +115,7 @@ impl RingState {
             return;
         }
         let mut old = List::from_slice(self.slots.list(slot));
-        if let Some(at) = old.iter().position(|one| *one == next) {
+        if let Some(at) = old.iter().position(|handle| *handle == next) {
             old[..=at].rotate_right(1);
             self.slots.set(slot, &old);
         }
@@ -131,11 +133,11 @@ impl RingState {
         for (member, slot) in self.refillable().collect::<Vec<_>>() {
             let mut list = List::from_slice(self.slots.list(slot));
             target.entry(slot).or_insert_with(|| list.clone());
-            list.retain(|one| *one != member);
+            list.retain(|handle| *handle != member);
             self.slots.set(slot, &list);
             self.last_changes[slot.index()] = self.epoch;
             self.set_waiting(member, slot, false);
-            refilling.extend(self.by_handle(member).map(|one| one.node_id.clone()));
+            refilling.extend(self.by_handle(member).map(|member| member.node_id.clone()));
         }
         if target.is_empty() {
             return;
@@ -211,7 +213,8 @@ impl RingState {
             let member = self.handle(node);
             slots.retain(|slot| {
                 let sets = self.sets(*slot);
-                member.is_some_and(|one| sets.old.contains(&one) || sets.new.contains(&one))
+                member
+                    .is_some_and(|handle| sets.old.contains(&handle) || sets.new.contains(&handle))
             });
             !slots.is_empty()
         });

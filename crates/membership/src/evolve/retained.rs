@@ -34,6 +34,8 @@ impl RingState {
     }
 
     fn retained_mut(&mut self, copies: &CopySet) -> Option<&mut RetainedCopies> {
-        self.retained.iter_mut().find(|one| one.is_named_by(copies))
+        self.retained
+            .iter_mut()
+            .find(|retained| retained.is_named_by(copies))
     }
 }

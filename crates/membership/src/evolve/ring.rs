@@ -165,7 +165,7 @@ impl RingState {
                     transition.balances = true;
                     transition.origin.clear();
                 }
-                let transition = self.cache_round().map(|one| one.id);
+                let transition = self.cache_round().map(|round| round.id);
                 self.balance.start_round(moves.clone(), transition, wall_ms);
             }
             Event::HoldSet { reason } => self.held = suspension(reason.as_ref(), wall_ms),

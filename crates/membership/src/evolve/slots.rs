@@ -54,9 +54,9 @@ impl RingState {
         }
         self.layout_epoch = self.epoch;
         let ended = self.batches.0.remove(&batch);
-        if let Some(one) = ended.filter(|one| self.may_be_balancing(one)) {
+        if let Some(ended) = ended.filter(|ended| self.may_be_balancing(ended)) {
             self.balance
-                .note_handover(&one.owner, &one.successor, &one.slots, self.epoch);
+                .note_handover(&ended.owner, &ended.successor, &ended.slots, self.epoch);
         }
     }
 

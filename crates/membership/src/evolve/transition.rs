@@ -41,8 +41,8 @@ impl RingState {
         let switching = target
             .iter()
             .filter(|_| self.capabilities().switches_by_batch);
-        let origin = switching.map(|one| (one.slot, self.slots.list(one.slot)[0]));
-        let target = target.iter().map(|one| (one.slot, one.to.clone()));
+        let origin = switching.map(|change| (change.slot, self.slots.list(change.slot)[0]));
+        let target = target.iter().map(|change| (change.slot, change.to.clone()));
         self.transition = Some(TransitionState {
             id: *id,
             changes: changes.clone(),
@@ -52,7 +52,10 @@ impl RingState {
             settle_now: false,
             withdrawn: None,
             target: target.collect(),
-            joining: joiners.iter().map(|one| one.node_id.clone()).collect(),
+            joining: joiners
+                .iter()
+                .map(|joiner| joiner.node_id.clone())
+                .collect(),
             draining: leavers.iter().cloned().collect(),
             weights: weights.clone(),
             afterwards: afterwards.clone(),
@@ -65,7 +68,11 @@ impl RingState {
 
     pub(super) fn unseal(&mut self, now_ms: u64) {
         self.enter(Step::Verified, now_ms);
-        for slot in self.transition.iter().flat_map(|one| one.target.keys()) {
+        for slot in self
+            .transition
+            .iter()
+            .flat_map(|transition| transition.target.keys())
+        {
             self.last_changes[slot.index()] = self.epoch;
         }
     }
@@ -256,7 +263,7 @@ impl RingState {
 /// Sets `value` to `new`, and records its previous value in the bounded history `before`.
 fn set_with_history<T: PartialEq>(before: &mut Vec<T>, value: &mut T, new: T) {
     let old = std::mem::replace(value, new);
-    before.retain(|one| *one != old && *one != *value);
+    before.retain(|handle| *handle != old && *handle != *value);
     if old != *value {
         before.push(old);
     }

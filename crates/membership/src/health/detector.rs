@@ -61,8 +61,8 @@ impl Reports {
             let cut_off = self
                 .nodes
                 .get(&batch.owner)
-                .is_some_and(|one| !one.cut_off.is_empty());
-            if cut_off && owner.is_some_and(|one| one.availability == Availability::Up) {
+                .is_some_and(|node| !node.cut_off.is_empty());
+            if cut_off && owner.is_some_and(|member| member.availability == Availability::Up) {
                 self.damped
                     .insert(batch.owner.clone(), now_ms + HOLD_DOWN_MS);
             }
@@ -137,7 +137,7 @@ impl Reports {
         let stays_down = member.availability == Availability::Down
             && self
                 .problem(&member.node_id)
-                .is_some_and(|one| one.severity == Severity::Busy);
+                .is_some_and(|problem| problem.severity == Severity::Busy);
         if stays_down || self.restarts.announced.contains(&member.node_id) {
             unheard = unheard.max(down_ms);
         }

@@ -30,17 +30,17 @@ impl Reports {
     /// The recovering members that an urgent drain may need, as its source or to take its slots.
     pub(super) fn needed_by_drains(&self, ring: &RingState, now_ms: u64) -> Vec<NodeId> {
         let is_open = || {
-            ring.open_changes().any(|(_, one)| {
-                matches!(one.change, Change::Drain { .. })
-                    && ring.is_drain_urgent(one.by == Requester::Node)
+            ring.open_changes().any(|(_, record)| {
+                matches!(record.change, Change::Drain { .. })
+                    && ring.is_drain_urgent(record.by == Requester::Node)
             })
         };
         let is_requested = |node: &NodeId| self.exits.requested.get(node) > Some(&now_ms);
-        let recovering = ring.members.values().filter(|one| {
-            let health = self.health(ring, one);
+        let recovering = ring.members.values().filter(|member| {
+            let health = self.health(ring, member);
             health.liveness() == LivenessState::Recovering && !health.has(Fault::DeclaredDead)
         });
-        let needed = recovering.filter(|one| is_requested(&one.node_id) || is_open());
-        needed.map(|one| one.node_id.clone()).collect()
+        let needed = recovering.filter(|member| is_requested(&member.node_id) || is_open());
+        needed.map(|member| member.node_id.clone()).collect()
     }
 }

@@ -86,7 +86,9 @@ impl<'a> Fleet<'a> {
         Self {
             ring,
             quorums: ring.quorums(),
-            replicas: members.map(|one| (one.handle, replica(one))).collect(),
+            replicas: members
+                .map(|member| (member.handle, replica(member)))
+                .collect(),
         }
     }
 
@@ -107,9 +109,9 @@ impl<'a> Fleet<'a> {
 
     /// Whether no member has a fault, so that no slot needs to be examined.
     pub(crate) fn is_healthy(&self) -> bool {
-        self.replicas
-            .values()
-            .all(|one| one.stores && !one.has(Fault::UntrustedReplicas) && !one.has(Fault::CutOff))
+        self.replicas.values().all(|replica| {
+            replica.stores && !replica.has(Fault::UntrustedReplicas) && !replica.has(Fault::CutOff)
+        })
     }
 
     fn has_quorum(
@@ -118,7 +120,7 @@ impl<'a> Fleet<'a> {
         sets: RangeSets<'_>,
         counts: impl Fn(&Replica<'_>) -> bool,
     ) -> bool {
-        self.has_working_quorum(sets, |one| !one.lacks(slot) && counts(one))
+        self.has_working_quorum(sets, |replica| !replica.lacks(slot) && counts(replica))
     }
 
     fn has_working_quorum(
@@ -128,7 +130,7 @@ impl<'a> Fleet<'a> {
     ) -> bool {
         let counts = |handle: &&Handle| {
             self.get(**handle)
-                .is_some_and(|one| one.stores && counts(one))
+                .is_some_and(|replica| replica.stores && counts(replica))
         };
         // Cache clients write to the replicas themselves and skip those that are down. But a store that
         // replicates, such as `kv`, needs its quorums on a cache ring too, and reports failed calls.
@@ -153,9 +155,10 @@ impl<'a> Fleet<'a> {
         let replaced = sets.owner().filter(|present| *present != owner);
         let stores = |peer: &Replica<'_>| !peer.lacks(slot) || Some(peer.member.handle) == replaced;
         // An owner stores each write before it replicates it.
-        caller.is_none_or(|one| !one.has(Fault::DiskFull))
+        caller.is_none_or(|replica| !replica.has(Fault::DiskFull))
             && self.has_working_quorum(sets, |peer| {
-                stores(peer) && caller.is_none_or(|one| !one.fails_to_call(&peer.member.node_id))
+                stores(peer)
+                    && caller.is_none_or(|replica| !replica.fails_to_call(&peer.member.node_id))
             })
     }
 
@@ -185,8 +188,13 @@ impl<'a> Fleet<'a> {
     /// The recovering members of slots that have too few other replicas up to fence an owner.
     /// Their hold-down would delay a failover, or make a forced removal give up their data.
     pub(crate) fn needed_early(&self) -> Vec<NodeId> {
-        let is_recovering = |one: &&Replica<'_>| one.liveness == LivenessState::Recovering;
-        if self.is_healthy() || !self.replicas.values().any(|one| is_recovering(&one)) {
+        let is_recovering = |replica: &&Replica<'_>| replica.liveness == LivenessState::Recovering;
+        if self.is_healthy()
+            || !self
+                .replicas
+                .values()
+                .any(|replica| is_recovering(&replica))
+        {
             return Vec::new();
         }
         let mut nodes = BTreeMap::new();
@@ -198,15 +206,15 @@ impl<'a> Fleet<'a> {
                 continue;
             }
             let faulty = self.fault(slot).map(|(owner, _)| owner.member.handle);
-            let up = replicas().filter(|one| {
-                one.liveness < LivenessState::Down
-                    && one.can_fence(slot)
-                    && Some(one.member.handle) != faulty
+            let up = replicas().filter(|replica| {
+                replica.liveness < LivenessState::Down
+                    && replica.can_fence(slot)
+                    && Some(replica.member.handle) != faulty
             });
-            let degraded = faulty.is_some() || replicas().any(|one| !one.stores);
+            let degraded = faulty.is_some() || replicas().any(|replica| !replica.stores);
             if degraded && up.count() < needed(self.ring, self.quorums.old.w, slot) {
-                let able = recovering.filter(|one| one.can_fence(slot));
-                nodes.extend(able.map(|one| (one.member.handle, &one.member.node_id)));
+                let able = recovering.filter(|replica| replica.can_fence(slot));
+                nodes.extend(able.map(|replica| (replica.member.handle, &replica.member.node_id)));
             }
         }
         nodes.into_values().cloned().collect()
@@ -225,13 +233,15 @@ pub fn joint_blocker(
     let transition = ring
         .transition
         .as_ref()
-        .filter(|one| one.step <= Step::Joint)?;
+        .filter(|transition| transition.step <= Step::Joint)?;
     let fleet = Fleet::of(ring, reports, now_ms);
     // A member that is disconnected or suspect may be dead already.
-    let is_doubtful =
-        |one: &Replica<'_>| one.has(Fault::NotConnected) || one.liveness == LivenessState::Suspect;
-    let is_present = |one: &Replica<'_>| transition.step == Step::Joint || !is_doubtful(one);
-    let is_absent = |one: &&Replica<'_>| !(one.stores && is_present(one));
+    let is_doubtful = |replica: &Replica<'_>| {
+        replica.has(Fault::NotConnected) || replica.liveness == LivenessState::Suspect
+    };
+    let is_present =
+        |replica: &Replica<'_>| transition.step == Step::Joint || !is_doubtful(replica);
+    let is_absent = |replica: &&Replica<'_>| !(replica.stores && is_present(replica));
     fleet.replicas.values().find(is_absent)?;
     let stops = |slot: &Slot| {
         let sets = ring.sets(*slot);
@@ -242,10 +252,10 @@ pub fn joint_blocker(
         let owner = sets.old.first().and_then(|owner| fleet.get(*owner));
         // In the joint step the old owner still serves, so a restart would only discard the warm-up.
         let loses_owner = transition.step < Step::Joint
-            && owner.is_some_and(|one| !is_absent(&one))
+            && owner.is_some_and(|replica| !is_absent(&replica))
             && fleet
                 .next_cache_owner(sets)
-                .is_some_and(|one| is_absent(&one));
+                .is_some_and(|replica| is_absent(&replica));
         loses_owner
             || (fleet.has_quorum(*slot, RangeSets::steady(sets.old), is_present)
                 && !fleet.has_quorum(*slot, joint, is_present))

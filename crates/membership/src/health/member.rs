@@ -83,19 +83,25 @@ impl<'a> Health<'a> {
                     || (ring.capabilities().has_leases && self.has(Fault::Failing))
             }
             Fault::DeclaredDead => ring.is_force_removed(node),
-            Fault::OperatorMaintenance => {
-                ring.maintenance.get(node).is_some_and(|one| !one.by_node)
-            }
-            Fault::OwnMaintenance => ring.maintenance.get(node).is_some_and(|one| one.by_node),
+            Fault::OperatorMaintenance => ring
+                .maintenance
+                .get(node)
+                .is_some_and(|maintenance| !maintenance.by_node),
+            Fault::OwnMaintenance => ring
+                .maintenance
+                .get(node)
+                .is_some_and(|maintenance| maintenance.by_node),
             Fault::Stopping => reported(|report| report.stopping_ms.is_some()),
             Fault::Failing => reports
                 .problem(node)
-                .is_some_and(|one| one.severity != Severity::Warning),
+                .is_some_and(|problem| problem.severity != Severity::Warning),
             Fault::DiskStalled => {
                 reports.stalled_ms(node, now_ms) >= Some(ring.config.liveness.down_ms)
             }
             Fault::DiskFull => reported(|report| report.full),
-            Fault::Rebuilding => ring.registered(node).is_some_and(|one| one.rebuilding),
+            Fault::Rebuilding => ring
+                .registered(node)
+                .is_some_and(|registration| registration.rebuilding),
             Fault::MissingReplicas => reported(|report| report.unheld > 0),
             Fault::UntrustedReplicas => reported(|report| !report.untrusted.is_empty()),
             Fault::UntrustedLiveReplicas => self.incomplete() > 0,
@@ -229,7 +235,8 @@ impl<'a> Health<'a> {
 
     /// A peer that cannot call other running members either is itself at fault. O(members).
     fn is_unreached(self) -> bool {
-        let is_linked = |node: &&NodeId| self.reports.node(node).is_some_and(|one| one.linked);
+        let is_linked =
+            |node: &&NodeId| self.reports.node(node).is_some_and(|report| report.linked);
         self.reports.nodes().any(|(_, peer)| {
             peer.linked
                 && peer

@@ -28,7 +28,7 @@ impl Reports {
         let mut owners: BTreeSet<_> = ring
             .batches
             .values()
-            .filter_map(|one| ring.handle(&one.successor))
+            .filter_map(|batch| ring.handle(&batch.successor))
             .collect();
         owners.extend(lists.filter(|list| list.len() > 1).map(|list| list[0]));
         let maintained = ring
@@ -67,14 +67,14 @@ impl Reports {
         let exits = health.has(Fault::Stopping) || health.has(Fault::StreamClosed);
         if health.has(Fault::MarkedDown) {
             // Its last heartbeats must not mark it up, even if the maintenance has ended.
-            return exits && self.watched.get(node).is_some_and(|one| one.planned);
+            return exits && self.watched.get(node).is_some_and(|record| record.planned);
         }
         let is_store_down = self.store_down_ms(node, self.refreshed_ms).is_some();
         let is_covered = |slot| {
             let sets = ring.sets(slot);
             let owner = sets.owner().and_then(|owner| ring.by_handle(owner));
             !sets.write_set().contains(&member.handle)
-                || owner.is_some_and(|one| self.health(ring, one).allows(Purpose::Outlasting))
+                || owner.is_some_and(|member| self.health(ring, member).allows(Purpose::Outlasting))
         };
         health.has(Fault::OperatorMaintenance)
             && (exits || is_store_down)

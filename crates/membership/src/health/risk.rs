@@ -57,7 +57,7 @@ pub fn at_risk_from_old_replicas(ring: &RingState, reports: &Reports, dead: &Mem
             && list.iter().any(is_old)
             // An owner stores every write before it replicates it.
             && !is_current(&list[0])
-            && list.iter().filter(|one| is_current(one)).count() < removal::quorum(ring, w, *slot)
+            && list.iter().filter(|handle| is_current(handle)).count() < removal::quorum(ring, w, *slot)
     };
     ring.slots.slots().filter(is_at_risk).collect()
 }
@@ -91,7 +91,7 @@ pub fn check_rebuild_sources(
     let w = ring.replication().w;
     let lacks_sources = |slot: &Slot| {
         let list = ring.slots.list(*slot);
-        let sources = list.iter().filter(|one| present.contains(one));
+        let sources = list.iter().filter(|handle| present.contains(handle));
         list.contains(&member.handle) && sources.count() < removal::quorum(ring, w, *slot)
     };
     let mut at_risk = BTreeSet::from_iter(at_risk_from_old_replicas(ring, reports, member));

@@ -109,7 +109,7 @@ impl Disks {
         for (node, report) in reports.nodes() {
             if ring
                 .registered(node)
-                .is_some_and(|one| one.incarnation == report.incarnation)
+                .is_some_and(|registration| registration.incarnation == report.incarnation)
             {
                 let held = report.held.map(|held| held.bytes);
                 let room = report.room().filter(|_| report.linked);
@@ -286,27 +286,30 @@ impl Disks {
         for (list, bytes) in by_set {
             let stays = list.iter().filter(|handle| **handle != dead.handle);
             let zones: Vec<_> = stays
-                .filter_map(|one| Some(&ring.by_handle(*one)?.zone))
+                .filter_map(|handle| Some(&ring.by_handle(*handle)?.zone))
                 .collect();
             let mut receivers: Vec<_> = ring
                 .members
                 .values()
-                .filter(|one| {
-                    one.state == MemberState::Active
-                        && one.weight.get() > 0
-                        && !list.contains(&one.handle)
+                .filter(|member| {
+                    member.state == MemberState::Active
+                        && member.weight.get() > 0
+                        && !list.contains(&member.handle)
                 })
                 .collect();
-            if receivers.iter().any(|one| !zones.contains(&&one.zone)) {
-                receivers.retain(|one| !zones.contains(&&one.zone));
+            if receivers
+                .iter()
+                .any(|receiver| !zones.contains(&&receiver.zone))
+            {
+                receivers.retain(|receiver| !zones.contains(&&receiver.zone));
             }
-            let weight = |one: &Member| u128::from(one.weight.get());
+            let weight = |member: &Member| u128::from(member.weight.get());
             let total: u128 = receivers.iter().copied().map(weight).sum();
-            for one in receivers {
-                let share = (u128::from(bytes) * weight(one)).div_ceil(total);
+            for receiver in receivers {
+                let share = (u128::from(bytes) * weight(receiver)).div_ceil(total);
                 add(
                     &mut incoming,
-                    &one.node_id,
+                    &receiver.node_id,
                     u64::try_from(share).unwrap_or(u64::MAX),
                 );
             }
@@ -370,7 +373,7 @@ impl Disks {
             })
         };
         let mut found: Vec<_> = incoming.into_iter().filter_map(lack).collect();
-        found.sort_by_key(|one| std::cmp::Reverse(one.incoming - one.room));
+        found.sort_by_key(|shortage| std::cmp::Reverse(shortage.incoming - shortage.room));
         found
     }
 }
@@ -449,7 +452,10 @@ fn incoming(
     holders: &[Holder],
     target: &[SlotChange],
 ) -> Incoming {
-    let nodes: BTreeMap<_, _> = holders.iter().map(|one| (one.handle, &one.node)).collect();
+    let nodes: BTreeMap<_, _> = holders
+        .iter()
+        .map(|holder| (holder.handle, &holder.node))
+        .collect();
     let mut incoming = Incoming::new();
     for change in target {
         let added = without(&change.to, ring.slots.list(change.slot));

@@ -13,14 +13,14 @@ impl Reports {
     /// Notes since when each member has been unfit, and since when the transition has run.
     pub(crate) fn see_standing_faults(&mut self, ring: &RingState, now_ms: u64) {
         let members = ring.members.values();
-        let unfit = members.filter(|one| !self.health(ring, one).allows(Purpose::Balancing));
+        let unfit = members.filter(|member| !self.health(ring, member).allows(Purpose::Balancing));
         let since = |node: &NodeId| self.unfit_since.get(node).copied().unwrap_or(now_ms);
         self.unfit_since = unfit
-            .map(|one| (one.node_id.clone(), since(&one.node_id)))
+            .map(|member| (member.node_id.clone(), since(&member.node_id)))
             .collect();
-        self.transition_since = ring.transition.as_ref().map(|one| {
-            let known = self.transition_since.filter(|(id, _)| *id == one.id);
-            known.unwrap_or((one.id, now_ms))
+        self.transition_since = ring.transition.as_ref().map(|transition| {
+            let known = self.transition_since.filter(|(id, _)| *id == transition.id);
+            known.unwrap_or((transition.id, now_ms))
         });
     }
 

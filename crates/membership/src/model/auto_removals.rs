@@ -38,6 +38,6 @@ impl RingState {
     pub(crate) fn completed_auto_removals(&self) -> impl Iterator<Item = &AutoRemoval> {
         self.auto_removals
             .iter()
-            .filter(|one| !self.members.contains_key(&one.node))
+            .filter(|removal| !self.members.contains_key(&removal.node))
     }
 }

@@ -169,7 +169,10 @@ impl Moves {
     /// The number of slots to move.
     #[must_use]
     pub fn slot_count(&self) -> usize {
-        self.transfers.iter().map(|one| one.slots.len()).sum()
+        self.transfers
+            .iter()
+            .map(|transfer| transfer.slots.len())
+            .sum()
     }
 }
 
@@ -223,7 +226,10 @@ impl Balance {
         let mut rounds = self.rounds.iter();
         let round = rounds.find(|round| round.moved.get(&slot) == Some(&epoch))?;
         let mut transfers = round.moves.transfers.iter();
-        Some((round, transfers.find(|one| one.slots.contains(&slot))?))
+        Some((
+            round,
+            transfers.find(|transfer| transfer.slots.contains(&slot))?,
+        ))
     }
 
     /// The round of a plain cache that `transition` carries out, if it is still on record.
@@ -231,14 +237,14 @@ impl Balance {
     pub fn round_of(&self, transition: TransitionId) -> Option<&Round> {
         self.rounds
             .iter()
-            .rfind(|one| one.transition == Some(transition))
+            .rfind(|round| round.transition == Some(transition))
     }
 
     pub(crate) fn note_drops(&mut self, transition: TransitionId, keys: u64) {
         if let Some(round) = self
             .rounds
             .iter_mut()
-            .rfind(|one| one.transition == Some(transition))
+            .rfind(|round| round.transition == Some(transition))
         {
             round.dropped_keys = Some(keys);
         }
@@ -247,7 +253,7 @@ impl Balance {
     pub(crate) fn note_failure(&mut self, node: &NodeId, cause: Cause) {
         let count = match self.failures.get(node) {
             Some(earlier) if earlier.bars_receiving() => MAX_FAILURES,
-            earlier => earlier.map_or(0, |one| one.count) + 1,
+            earlier => earlier.map_or(0, |failure| failure.count) + 1,
         };
         self.failures
             .insert(node.clone(), Failures { count, cause });
@@ -272,7 +278,11 @@ impl Balance {
             failure: None,
             dropped_keys: None,
         });
-        let mut slots: usize = self.rounds.iter().map(|one| one.moves.slot_count()).sum();
+        let mut slots: usize = self
+            .rounds
+            .iter()
+            .map(|round| round.moves.slot_count())
+            .sum();
         while (self.rounds.len() > MAX_ROUNDS || slots > MAX_RECORDED_SLOTS)
             && let Some(oldest) = self.rounds.pop_front()
         {
@@ -291,14 +301,15 @@ impl Balance {
         let Some(Round { moves, moved, .. }) = self.rounds.back_mut() else {
             return;
         };
-        let of_pair = |one: &&Transfer| (&one.from, &one.to) == (from, to);
+        let of_pair = |transfer: &&Transfer| (&transfer.from, &transfer.to) == (from, to);
         for transfer in moves.transfers.iter().filter(of_pair) {
             for slot in slots {
                 if transfer.slots.binary_search(slot).is_ok() && !moved.contains_key(slot) {
                     moved.insert(*slot, epoch);
                     self.moved += 1;
-                    self.failures
-                        .retain(|node, one| one.bars_receiving() || (node != from && node != to));
+                    self.failures.retain(|node, failure| {
+                        failure.bars_receiving() || (node != from && node != to)
+                    });
                 }
             }
         }

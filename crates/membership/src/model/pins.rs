@@ -155,7 +155,7 @@ impl Pins {
         match place::check_pins(bits, rf, &candidates, &rules) {
             Ok(()) => Ok(()),
             Err(AssignError::Pin { slot, handle }) => {
-                let named = handles.iter().find(|(_, one)| one.0 == handle);
+                let named = handles.iter().find(|(_, member)| member.0 == handle);
                 let node = named.map(|(node, _)| (*node).clone());
                 Err(node.map_or(Rejection::Assign(slot.to_string()), |node| {
                     Rejection::NoRoomForPin {

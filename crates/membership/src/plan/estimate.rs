@@ -173,18 +173,18 @@ fn part(whole: u64, count: u32, of: u64) -> u64 {
 }
 
 /// The saturating sum of two sizes.
-fn plus(one: Held, other: Held) -> Held {
+fn plus(a: Held, b: Held) -> Held {
     Held {
-        bytes: one.bytes.saturating_add(other.bytes),
-        keys: one.keys.saturating_add(other.keys),
+        bytes: a.bytes.saturating_add(b.bytes),
+        keys: a.keys.saturating_add(b.keys),
     }
 }
 
 /// The saturating difference of two sizes.
-pub(super) fn minus(one: Held, other: Held) -> Held {
+pub(super) fn minus(a: Held, b: Held) -> Held {
     Held {
-        bytes: one.bytes.saturating_sub(other.bytes),
-        keys: one.keys.saturating_sub(other.keys),
+        bytes: a.bytes.saturating_sub(b.bytes),
+        keys: a.keys.saturating_sub(b.keys),
     }
 }
 

@@ -120,7 +120,10 @@ impl SlotMap {
                 )));
             }
         };
-        let nodes = founders.iter().map(|one| one.node.clone()).collect();
+        let nodes = founders
+            .iter()
+            .map(|founder| founder.node.clone())
+            .collect();
         let mut members = Members::default();
         members.extend(new_members(ring, &nodes, MemberState::Active));
         let candidates: Vec<Candidate> = members.values().map(Candidate::from).collect();
@@ -212,7 +215,7 @@ fn balance_note(table: &SlotTable, candidates: &[Candidate]) -> Result<String, R
         balanced
             .list(*slot)
             .iter()
-            .any(|one| !table.list(*slot).contains(one))
+            .any(|handle| !table.list(*slot).contains(handle))
     };
     Ok(match table.slots().filter(moves).count() {
         0 => "the import moves nothing, and the map is balanced by weight".to_owned(),

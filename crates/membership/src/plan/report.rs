@@ -295,7 +295,7 @@ pub fn outlook(
         moves.add(
             old,
             new,
-            facts.and_then(|it| it.slot_bytes.get(slot.index()).copied()),
+            facts.and_then(|facts| facts.slot_bytes.get(slot.index()).copied()),
         );
     }
     let estimate = Estimate::new(base, &before.ranges, facts);
@@ -309,7 +309,7 @@ pub fn outlook(
         })
         .collect();
     let table = after(base, plan);
-    nodes.sort_by(|one, other| one.node.cmp(&other.node));
+    nodes.sort_by(|a, b| a.node.cmp(&b.node));
     let receivers = nodes.iter().filter(|node| node.gained > 0);
     let copy_ms = receivers
         .map(|node| node.copy_ms)
@@ -364,7 +364,7 @@ fn pairs(
             })
         })
         .collect();
-    pairs.sort_by(|one, other| (&one.source, &one.gainer).cmp(&(&other.source, &other.gainer)));
+    pairs.sort_by(|a, b| (&a.source, &a.gainer).cmp(&(&b.source, &b.gainer)));
     pairs
 }
 

@@ -58,7 +58,10 @@ pub(super) fn warnings(
         warnings.push(format!("some slots keep none of their replicas, so the plan runs as a chain of {} transitions, \
              each with its own soak; an abort after the first copies data back", left + 1));
     }
-    let is_balancing = ring.transition.as_ref().is_some_and(|one| one.balances)
+    let is_balancing = ring
+        .transition
+        .as_ref()
+        .is_some_and(|transition| transition.balances)
         || (ring.balances_load() && !ring.batches.is_empty());
     if is_current && is_balancing {
         warnings.push(

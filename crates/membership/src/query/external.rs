@@ -69,7 +69,7 @@ impl Movers {
     pub fn waiting_tasks(&self, state: &State, ring: &RingState, now_ms: u64) -> usize {
         let has_moves = ring.transition.is_some() || ring.external.running().next().is_some();
         self.waits(state, ring, now_ms)
-            .filter(|(_, one, _)| one.origin != Origin::Bootstrap || has_moves)
+            .filter(|(_, slot_move, _)| slot_move.origin != Origin::Bootstrap || has_moves)
             .filter(|(.., wait)| matches!(wait, None | Some(Wait::Backoff(_))))
             .count()
     }

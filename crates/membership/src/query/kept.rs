@@ -175,7 +175,7 @@ pub fn why_kept(
     node: Option<&NodeId>,
     slot: Option<Slot>,
 ) -> Vec<Kept> {
-    let asked = |one: &Slot| slot.is_none_or(|slot| slot == *one);
+    let asked = |candidate: &Slot| slot.is_none_or(|slot| slot == *candidate);
     let room = PossibleSpread::of(ring);
     let unproven = cutover_lacks(ring, &room, reports);
     let gate = ring
@@ -225,7 +225,7 @@ pub fn why_kept(
             });
         }
     }
-    all.sort_by(|one, other| (&one.node, one.session).cmp(&(&other.node, other.session)));
+    all.sort_by(|a, b| (&a.node, a.session).cmp(&(&b.node, b.session)));
     all
 }
 
@@ -309,10 +309,10 @@ fn suspensions(ring: &RingState) -> Vec<Lack> {
 /// What the deletion of an external ring's move waits for.
 fn task_lacks(ring: &RingState, gate: &Gate<'_>, id: MoveId) -> Vec<Lack> {
     let mut lacks = suspensions(ring);
-    let Some(one) = ring.external.moves.get(&id) else {
+    let Some(slot_move) = ring.external.moves.get(&id) else {
         return lacks;
     };
-    match gate.wait(id, one) {
+    match gate.wait(id, slot_move) {
         Some(Wait::Paused | Wait::Held) => {}
         Some(Wait::Grace(left_ms)) => lacks.push(Lack::Grace { left_ms }),
         // A hold does not stop a deletion that is already claimed.
@@ -321,7 +321,7 @@ fn task_lacks(ring: &RingState, gate: &Gate<'_>, id: MoveId) -> Vec<Lack> {
             reason: wait.to_string(),
         }),
     }
-    if let Some(failure) = &one.failure {
+    if let Some(failure) = &slot_move.failure {
         lacks.push(Lack::TaskFailed {
             error: failure.excerpt(),
         });

@@ -23,9 +23,9 @@ pub fn up<'a>(
 ) -> impl Fn(&NodeId) -> bool + use<'a> {
     move |node| {
         let member = ring.members.get(node);
-        member.is_some_and(|one| {
+        member.is_some_and(|member| {
             reports
-                .health(ring, one)
+                .health(ring, member)
                 .at(now_ms)
                 .allows(Purpose::Covering)
         })
@@ -62,7 +62,7 @@ pub fn assess_without(
     let is_running = |node: &NodeId| {
         ring.members
             .get(node)
-            .is_some_and(|one| !reports.health(ring, one).has(Fault::NotConnected))
+            .is_some_and(|member| !reports.health(ring, member).has(Fault::NotConnected))
     };
     let up = up(ring, reports, now_ms);
     let counts = |node: &NodeId| up(node) && !unchecked.contains(node);
@@ -101,17 +101,23 @@ fn assess_external(ring: &RingState, requested: &BTreeSet<NodeId>) -> Result<Res
         .filter(|node| requested.is_empty() || requested.contains(*node));
     for node in asked.filter(|node| is_running(node)) {
         // A fence and its activation reconfigure the store, which needs every replica that is up.
-        let uses = |one: &&Move| match one.fenced_since_ms {
-            Some(_) => ring.involves(one, node),
-            None => one.claim.is_some() && ring.needed(one).any(|it| it == node),
+        let uses = |slot_move: &&Move| match slot_move.fenced_since_ms {
+            Some(_) => ring.involves(slot_move, node),
+            None => {
+                slot_move.claim.is_some() && ring.needed(slot_move).any(|needed| needed == node)
+            }
         };
-        let moves = ring.external.running().map(|(_, one)| one).filter(uses);
+        let moves = ring
+            .external
+            .running()
+            .map(|(_, slot_move)| slot_move)
+            .filter(uses);
         if ring.maintenance.contains_key(node)
             && let slots @ 1.. = to_hand_over(ring, node)
         {
             answer.handing_over.push((node.clone(), slots));
             exclude(&mut answer, node);
-        } else if let slots @ 1.. = moves.map(|one| one.slots.len()).sum() {
+        } else if let slots @ 1.. = moves.map(|slot_move| slot_move.slots.len()).sum() {
             answer.moving.push((node.clone(), slots));
             exclude(&mut answer, node);
         }
@@ -135,7 +141,7 @@ fn add_keys_at_risk(
     answer: &mut Restart,
 ) {
     for ((member, gap), slots) in RingGaps::new(ring, reports).at_risk() {
-        let node = ring.by_handle(member).map(|one| &one.node_id);
+        let node = ring.by_handle(member).map(|member| &member.node_id);
         let Some(node) = node.filter(|node| requested.is_empty() || requested.contains(*node))
         else {
             continue;
@@ -146,7 +152,7 @@ fn add_keys_at_risk(
             slots: slots.len(),
             is_uncopied,
         });
-        if is_uncopied && answer.blocked.iter().all(|one| one.node != *node) {
+        if is_uncopied && answer.blocked.iter().all(|blocked| blocked.node != *node) {
             answer.blocked.push(Blocked {
                 node: node.clone(),
                 slot: slots[0],
@@ -163,6 +169,9 @@ fn to_hand_over(ring: &RingState, node: &NodeId) -> usize {
     let handle = ring.handle(node);
     let lists = ring.slots.slots().map(|slot| ring.slots.list(slot));
     let owned = lists.filter(|list| list.len() > 1 && Some(list[0]) == handle);
-    let gained = ring.batches.values().filter(|one| one.successor == *node);
+    let gained = ring
+        .batches
+        .values()
+        .filter(|batch| batch.successor == *node);
     owned.count() + gained.map(|batch| batch.slots.len()).sum::<usize>()
 }

@@ -31,7 +31,10 @@ pub(crate) fn gather(
     reports: &Reports,
 ) -> (Vec<NodeEvidence>, Vec<NodeId>) {
     let (mut evidence, mut serving) = (Vec::new(), Vec::new());
-    let session = ring.repartition.as_ref().map(|one| one.session);
+    let session = ring
+        .repartition
+        .as_ref()
+        .map(|repartition| repartition.session);
     let stopped = |report: &NodeReport| {
         report.adopted >= conversion.begun
             && session.is_none_or(|session| report.is_synced(session, conversion.begun))

@@ -13,7 +13,7 @@ use crate::{
 
 fn is_staying(ring: &RingState, reports: &Reports, handle: Handle) -> bool {
     ring.by_handle(handle)
-        .is_some_and(|one| reports.health(ring, one).allows(Purpose::Staying))
+        .is_some_and(|member| reports.health(ring, member).allows(Purpose::Staying))
 }
 
 /// How the owner of a slot can give it up.
@@ -33,17 +33,22 @@ pub(crate) fn exit(ring: &RingState, reports: &Reports, slot: Slot) -> Exit {
     let sets = ring.sets(slot);
     let others = sets.old.iter().skip(1).copied();
     let staying: Vec<_> = others
-        .filter(|one| is_staying(ring, reports, *one))
+        .filter(|handle| is_staying(ring, reports, *handle))
         .collect();
     if sets.step.is_some() && !reports.plans_restarts {
         return Exit::None;
     }
     // An outgoing replica is the last resort, because it must hand the slot back.
-    let (kept, outgoing): (Vec<_>, Vec<_>) =
-        staying.into_iter().partition(|one| sets.new.contains(one));
+    let (kept, outgoing): (Vec<_>, Vec<_>) = staying
+        .into_iter()
+        .partition(|handle| sets.new.contains(handle));
     if !kept.is_empty() {
         Exit::HandOver(kept)
-    } else if sets.old.iter().any(|one| reports.is_reconnecting(*one)) {
+    } else if sets
+        .old
+        .iter()
+        .any(|handle| reports.is_reconnecting(*handle))
+    {
         Exit::Undecided
     } else if outgoing.is_empty() {
         Exit::None
@@ -68,16 +73,16 @@ pub(crate) fn from_outgoing_owners(
     if !reports.plans_restarts {
         return required.collect();
     }
-    let has_room = |one: &Handle| {
-        ring.by_handle(*one)
-            .is_some_and(|one| !reports.health(ring, one).has(Fault::DiskFull))
+    let has_room = |handle: &Handle| {
+        ring.by_handle(*handle)
+            .is_some_and(|member| !reports.health(ring, member).has(Fault::DiskFull))
     };
     let choices = required.map(|(slot, _)| {
         let sets = ring.sets(slot);
         let mut staying = List::from_slice(sets.new);
-        staying.retain(|one| sets.old.contains(one) && is_staying(ring, reports, *one));
+        staying.retain(|handle| sets.old.contains(handle) && is_staying(ring, reports, *handle));
         if staying.iter().any(has_room) {
-            staying.retain(|one| has_room(one));
+            staying.retain(|handle| has_room(handle));
         }
         (slot, staying)
     });

@@ -19,10 +19,10 @@ use crate::{
 impl Reports {
     /// The members that should carry load, without those that have a standing fault.
     pub(crate) fn serving<'a>(&self, ring: &'a RingState) -> impl Iterator<Item = &'a Member> {
-        ring.members.values().filter(|one| {
-            one.state != MemberState::Draining
-                && one.weight.get() > 0
-                && (ring.capabilities().has_movers || !self.is_set_aside(&one.node_id))
+        ring.members.values().filter(|member| {
+            member.state != MemberState::Draining
+                && member.weight.get() > 0
+                && (ring.capabilities().has_movers || !self.is_set_aside(&member.node_id))
         })
     }
 
@@ -48,13 +48,15 @@ impl Reports {
     fn see_unmeasured(&mut self, ring: &RingState, now_ms: u64) {
         let is_on = self.loads.round_began_ms.is_some();
         let serving = self.serving(ring);
-        let unmeasured = serving.filter(|it| is_on && !self.loads.is_measured(&it.node_id, now_ms));
+        let unmeasured =
+            serving.filter(|member| is_on && !self.loads.is_measured(&member.node_id, now_ms));
         let unmeasured: Vec<_> = unmeasured.collect();
         let loads = &mut self.loads;
         // A member's samples count from the end of their round. Until then it would look idle.
         loads.is_due &= unmeasured.is_empty();
-        let running = unmeasured.iter().find(|it| {
-            it.availability == Availability::Up && !ring.maintenance.contains_key(&it.node_id)
+        let running = unmeasured.iter().find(|member| {
+            member.availability == Availability::Up
+                && !ring.maintenance.contains_key(&member.node_id)
         });
         loads.unmeasured_since_ms = running.map(|_| loads.unmeasured_since_ms.unwrap_or(now_ms));
         let waited_ms = loads
@@ -80,7 +82,7 @@ impl Reports {
         }
         let unmeasured = self
             .serving(ring)
-            .find_map(|one| self.missing_figure(ring, one, now_ms));
+            .find_map(|member| self.missing_figure(ring, member, now_ms));
         match (unmeasured, &loads.plan) {
             (Some(wait @ Wait::NoCapacity(_)), _) => Activity::Waiting(wait),
             (Some(wait), _) if loads.planner.rounds() >= WARM_UP_ROUNDS => Activity::Waiting(wait),
@@ -119,7 +121,7 @@ impl Reports {
         let is_full = |node: &NodeLoad| {
             let sizes = ring
                 .by_handle(node.handle)
-                .and_then(|one| self.loads.sizes(&one.node_id));
+                .and_then(|member| self.loads.sizes(&member.node_id));
             sizes.is_some_and(Sizes::is_full)
         };
         let is_uneven = !plan.is_idle && plan.before_permille > EVEN_PERMILLE;
@@ -135,7 +137,10 @@ impl Reports {
     pub(crate) fn wait(&self, ring: &RingState, now_ms: u64) -> Option<Wait> {
         if !ring.founded
             || ring.open_changes().next().is_some()
-            || ring.transition.as_ref().is_some_and(|one| !one.balances)
+            || ring
+                .transition
+                .as_ref()
+                .is_some_and(|transition| !transition.balances)
             || ring.chain.is_some()
             || ring.conversion.is_some()
             || ring.repartition.is_some()
@@ -145,9 +150,12 @@ impl Reports {
         if ring.paused.is_some() {
             return Some(Wait::Paused);
         }
-        let is_degraded = |one: &&Member| match ring.capabilities().has_movers {
-            true => ring.is_away(one.handle),
-            false => !self.health(ring, one).at(now_ms).allows(Purpose::Balancing),
+        let is_degraded = |member: &&Member| match ring.capabilities().has_movers {
+            true => ring.is_away(member.handle),
+            false => !self
+                .health(ring, member)
+                .at(now_ms)
+                .allows(Purpose::Balancing),
         };
         if let Some(member) = self.serving(ring).find(is_degraded) {
             return Some(Wait::Degraded(member.node_id.clone()));
@@ -156,10 +164,10 @@ impl Reports {
         let is_open = ring
             .plans
             .get(&id)
-            .filter(|it| {
-                ring.capabilities().has_agents || it.base_layout_epoch == ring.layout_epoch
+            .filter(|plan| {
+                ring.capabilities().has_agents || plan.base_layout_epoch == ring.layout_epoch
             })
-            .is_some_and(|it| it.committed.is_empty());
+            .is_some_and(|plan| plan.committed.is_empty());
         if is_open && now_ms < until_ms && ring.balances_load() {
             return Some(Wait::Plan(id));
         }

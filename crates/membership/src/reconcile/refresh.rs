@@ -38,7 +38,10 @@ impl Reports {
             let older = reports.filter(|report| report.connected_at_epoch < ring.converted);
             older.for_each(NodeReport::forget_slots);
         }
-        let session = ring.transition.as_ref().map(|one| one.session());
+        let session = ring
+            .transition
+            .as_ref()
+            .map(|transition| transition.session());
         let live = SessionId(0);
         self.forget_sessions(|other| other == live || Some(other) == session);
         self.forget_former_members(ring);
@@ -95,8 +98,11 @@ impl Reports {
         self.end_needed_hold_downs(ring, now_ms);
         self.judge_restarts(ring, now_ms);
         self.see_standing_faults(ring, now_ms);
-        self.overtaking
-            .retain(|id, _| ring.changes.get(id).is_some_and(|one| !one.phase.ended()));
+        self.overtaking.retain(|id, _| {
+            ring.changes
+                .get(id)
+                .is_some_and(|record| !record.phase.ended())
+        });
         self.assignments.see(state, ring);
         self.see_loads(ring, state.wall_ms, now_ms);
     }
@@ -139,12 +145,12 @@ impl Reports {
     fn tidy_inputs(&self, ring: &RingState, extent: Tidied) -> TidyAt {
         let members = ring.members.values();
         let unavailable =
-            members.filter(|one| !self.health(ring, one).allows(Purpose::ReceivingSlots));
+            members.filter(|member| !self.health(ring, member).allows(Purpose::ReceivingSlots));
         TidyAt {
             extent,
             layout_epoch: ring.layout_epoch,
             unavailable: unavailable
-                .map(|one| (one.node_id.clone(), one.availability))
+                .map(|member| (member.node_id.clone(), member.availability))
                 .collect(),
             by_load: self.loads.replaces_counts(ring),
         }

@@ -43,11 +43,14 @@ pub fn summary(ring: &RingState, running: &Repartition, reports: Option<&Reports
         (progress.session == running.session).then_some(progress)
     });
     let percent = |of: fn(&Progress) -> u32| {
-        let done: u64 = all.clone().map(|one| slots.min(of(one).into())).sum();
+        let done: u64 = all
+            .clone()
+            .map(|progress| slots.min(of(progress).into()))
+            .sum();
         (done * 100 / (slots * ring.members.len() as u64).max(1)) as u32
     };
-    let copied_percent = percent(|one| one.copied_slots);
-    let verified_percent = percent(|one| one.verified_slots);
+    let copied_percent = percent(|progress| progress.copied_slots);
+    let verified_percent = percent(|progress| progress.verified_slots);
     Summary {
         phase: match (copied_percent, verified_percent) {
             _ if ring.conversion.is_some() => "stopped",
@@ -57,7 +60,7 @@ pub fn summary(ring: &RingState, running: &Repartition, reports: Option<&Reports
         },
         copied_percent,
         verified_percent,
-        copied_bytes: all.fold(0, |sum, one| sum.saturating_add(one.copied_bytes)),
+        copied_bytes: all.fold(0, |sum, progress| sum.saturating_add(progress.copied_bytes)),
     }
 }
 
@@ -85,8 +88,10 @@ pub fn obstacles(ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<String
                 let progress = report
                     .repartition
                     .iter()
-                    .filter(|one| !one.error.is_empty());
-                errors.extend(progress.map(|one| format!("repartition on {node}: {}", one.error)));
+                    .filter(|progress| !progress.error.is_empty());
+                errors.extend(
+                    progress.map(|progress| format!("repartition on {node}: {}", progress.error)),
+                );
             }
         }
     }

@@ -22,7 +22,10 @@ impl Reports {
         let is_returning = reports.any(|report| report.linked && !report.ready);
         self.restarts.stopped.clear();
         let outages = is_returning.then(|| outages(ring, self, now_ms));
-        let lasting = outages.iter().flatten().filter(|one| !one.recoverable);
+        let lasting = outages
+            .iter()
+            .flatten()
+            .filter(|outage| !outage.recoverable);
         for slot in lasting.flat_map(|outage| &outage.slots) {
             for replica in ring.sets(*slot).read_set() {
                 *self.restarts.stopped.entry(*replica).or_default() += 1;
@@ -72,7 +75,7 @@ impl Reports {
         // The source of a refill can hand the slot over once the refill has ended.
         let is_source = |slot| {
             ring.running_refill()
-                .is_some_and(|one| one.target.contains_key(&slot))
+                .is_some_and(|refill| refill.target.contains_key(&slot))
         };
         let can_leave =
             |slot| is_source(slot) || !matches!(leaving::exit(ring, self, slot), Exit::None);

@@ -32,7 +32,7 @@ pub(crate) fn delay(
     let mut absent = ring
         .members
         .values()
-        .filter(|one| !reports.health(ring, one).allows(Purpose::Sealing));
+        .filter(|member| !reports.health(ring, member).allows(Purpose::Sealing));
     if let Some(member) = absent.find(|member| ring.moves_with(member.handle)) {
         return Some(format!("{} to be up for the switch", member.node_id));
     }

@@ -138,7 +138,10 @@ pub fn assess(
         removed: only_in(known, Some(&ring)),
         slots_changed,
         owners_changed,
-        transition: ring.transition.as_ref().map(|one| (one.id, one.step)),
+        transition: ring
+            .transition
+            .as_ref()
+            .map(|transition| (transition.id, transition.step)),
         slots_at_risk: slots_at_risk(&ring, &absent),
         entries,
         absent,
@@ -231,11 +234,11 @@ fn only_in(ring: Option<&RingState>, other: Option<&RingState>) -> Vec<NodeId> {
 }
 
 pub(super) fn changed_members(known: &RingState, ring: &RingState) -> Vec<String> {
-    let facts = |one: &Member| {
+    let facts = |member: &Member| {
         [
-            one.state.to_string(),
-            format!("in zone {}", one.zone),
-            format!("at weight {}", one.weight),
+            member.state.to_string(),
+            format!("in zone {}", member.zone),
+            format!("at weight {}", member.weight),
         ]
     };
     let mut lines = Vec::new();
@@ -283,9 +286,14 @@ fn slots_at_risk(ring: &RingState, absent: &[NodeId]) -> usize {
     let quorums = ring.quorums();
     let at_risk = |slot: &Slot| {
         let groups = ring.sets(*slot).groups(quorums);
-        groups
-            .iter()
-            .any(|group| group.list.iter().filter(|one| absent.contains(one)).count() >= group.need)
+        groups.iter().any(|group| {
+            group
+                .list
+                .iter()
+                .filter(|handle| absent.contains(handle))
+                .count()
+                >= group.need
+        })
     };
     ring.slots.slots().filter(at_risk).count()
 }

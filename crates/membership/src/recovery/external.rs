@@ -60,9 +60,9 @@ pub fn rebuild(
     let placed = slots::place(&surveys)?;
     let ring = install::ring(state, &surveys, &placed, token.generation)?;
     commit::check(state, name, &ring)?;
-    let lost = placed.iter().filter(|one| one.loss.is_some());
+    let lost = placed.iter().filter(|placement| placement.loss.is_some());
     Ok(Rebuilt {
-        lost: Spans::of(lost.map(|one| one.slot)),
+        lost: Spans::of(lost.map(|placement| placement.slot)),
         losses: notes::losses(&placed),
         notes: notes::differences(&surveys, &placed, &ring),
         absent: absent.first().cloned(),

@@ -118,10 +118,13 @@ impl RingState {
     pub fn manifest(&self) -> Vec<u8> {
         // Whether an open change may run depends on its predecessor and on later changes.
         let open = self.open_changes();
-        let running = self
-            .transition
-            .iter()
-            .flat_map(|one| one.changes.iter().copied().chain(one.withdrawn));
+        let running = self.transition.iter().flat_map(|transition| {
+            transition
+                .changes
+                .iter()
+                .copied()
+                .chain(transition.withdrawn)
+        });
         let oldest = open
             .map(|(id, record)| record.after.unwrap_or(*id))
             .chain(running)
@@ -136,16 +139,16 @@ impl RingState {
                 .map(|(id, record)| (*id, record.clone()))
                 .collect(),
             next_change: self.next_change,
-            transition: self.transition.as_ref().map(|one| TransitionState {
+            transition: self.transition.as_ref().map(|transition| TransitionState {
                 target: BTreeMap::new(),
-                changes: one.changes.clone(),
-                joining: one.joining.clone(),
-                draining: one.draining.clone(),
-                weights: one.weights.clone(),
-                afterwards: one.afterwards.clone(),
-                origin: one.origin.clone(),
-                refilling: one.refilling.clone(),
-                ..*one
+                changes: transition.changes.clone(),
+                joining: transition.joining.clone(),
+                draining: transition.draining.clone(),
+                weights: transition.weights.clone(),
+                afterwards: transition.afterwards.clone(),
+                origin: transition.origin.clone(),
+                refilling: transition.refilling.clone(),
+                ..*transition
             }),
             last_transition: self.last_transition,
             retained: self.retained.iter().map(Retained::from).collect(),

@@ -48,8 +48,10 @@ impl Roster {
             (zones.len() + weights.len() > 0)
                 .then(|| (node.clone(), (zones.clone(), weights.clone())))
         });
-        let is_rebuilding =
-            |node: &&NodeId| ring.registered(node).is_some_and(|one| one.rebuilding);
+        let is_rebuilding = |node: &&NodeId| {
+            ring.registered(node)
+                .is_some_and(|registration| registration.rebuilding)
+        };
         let keeps = |node: &&NodeId| ring.keeps_on_restart(node);
         Self {
             keeping: ring.members.keys().filter(keeps).cloned().collect(),
@@ -118,11 +120,11 @@ impl RingState {
             let births = entry
                 .births
                 .iter_mut()
-                .map(|one| (&mut one.birth, one.incarnation));
+                .map(|directory| (&mut directory.birth, directory.incarnation));
             let current = entry
                 .registered
                 .as_mut()
-                .map(|one| (&mut one.birth, one.incarnation));
+                .map(|registration| (&mut registration.birth, registration.incarnation));
             for (birth, of) in births.chain(current) {
                 if hello.is_from(*birth, of) {
                     *birth = reported.birth;

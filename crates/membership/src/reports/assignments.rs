@@ -110,7 +110,8 @@ impl Assignments {
                 self.joint.add(incoming, *slot);
             }
             if sets.stayers_must_prove(quorums) && ring.capabilities().verifies_copies {
-                let stays = |one: &&Handle| sets.owner() != Some(**one) && sets.old.contains(one);
+                let stays =
+                    |handle: &&Handle| sets.owner() != Some(**handle) && sets.old.contains(handle);
                 for stayer in sets.new.iter().filter(stays) {
                     self.verify.add(*stayer, *slot);
                 }

@@ -156,7 +156,7 @@ impl Batches {
     pub(crate) fn is_unsealed(&self, owner: &NodeId, slot: Slot) -> bool {
         self.timed_out
             .get(owner)
-            .is_some_and(|one| one.unsealed.contains(&slot))
+            .is_some_and(|timeouts| timeouts.unsealed.contains(&slot))
     }
 
     pub(crate) fn has_timed_out(&self, owner: &NodeId) -> bool {

@@ -60,8 +60,13 @@ impl<'a> RingGaps<'a> {
         let members = ring
             .members
             .values()
-            .filter(|one| ring.refills_replicas() && ring.is_up(one.handle))
-            .filter_map(|one| Some((one.handle, &current(ring, reports, &one.node_id)?.gaps)))
+            .filter(|member| ring.refills_replicas() && ring.is_up(member.handle))
+            .filter_map(|member| {
+                Some((
+                    member.handle,
+                    &current(ring, reports, &member.node_id)?.gaps,
+                ))
+            })
             .filter(|(_, gaps)| **gaps != Gaps::default())
             .collect();
         Self { ring, members }
@@ -72,7 +77,7 @@ impl<'a> RingGaps<'a> {
         let all = self
             .members
             .values()
-            .flat_map(|one| one.wanted.union(&one.offered));
+            .flat_map(|gaps| gaps.wanted.union(&gaps.offered));
         // A report may be from before a recovery.
         let known = all.filter(|slot| slot.index() < self.ring.slots.slot_count());
         known.copied().collect()
@@ -81,7 +86,7 @@ impl<'a> RingGaps<'a> {
     /// The replicas that serve `slot`, owner first.
     pub(crate) fn readers(&self, slot: Slot) -> Vec<Handle> {
         let ring = self.ring;
-        let serves = |one: &Handle| ring.is_up(*one) && !ring.awaits_refill(*one, slot);
+        let serves = |handle: &Handle| ring.is_up(*handle) && !ring.awaits_refill(*handle, slot);
         let listed = ring.sets(slot).read_set().iter();
         listed.copied().filter(serves).collect()
     }
@@ -102,20 +107,21 @@ impl<'a> RingGaps<'a> {
     /// The replicas of `slot` that the next refill should copy to. At least one reader remains as the source.
     pub(crate) fn targets(&self, slot: Slot) -> Vec<Handle> {
         let mut readers = self.readers(slot);
-        let offers = |one: &Handle| self.has(*one, |gaps| gaps.offered.contains(&slot));
+        let offers = |handle: &Handle| self.has(*handle, |gaps| gaps.offered.contains(&slot));
         if let Some(source) = readers.iter().position(offers) {
             readers.remove(source);
             return readers;
         }
-        let Some((owner, peers)) = readers.split_first().filter(|(_, it)| !it.is_empty()) else {
+        let Some((owner, peers)) = readers.split_first().filter(|(_, peers)| !peers.is_empty())
+        else {
             return Vec::new();
         };
-        let wants = |one: &Handle| self.has(*one, |gaps| gaps.wanted.contains(&slot));
-        let is_whole = |one: &Handle| !self.has(*one, |gaps| gaps.lacks(slot));
+        let wants = |handle: &Handle| self.has(*handle, |gaps| gaps.wanted.contains(&slot));
+        let is_whole = |handle: &Handle| !self.has(*handle, |gaps| gaps.lacks(slot));
         // An owner's refill gives the slot to a peer, so that peer must have all of the owner's keys.
         let may_yield = !self.has(*owner, |gaps| gaps.has_surplus(slot));
         let mut targets: Vec<_> = peers.iter().copied().filter(wants).collect();
-        let mut sources = peers.iter().filter(|one| !wants(one));
+        let mut sources = peers.iter().filter(|handle| !wants(handle));
         if wants(owner) && may_yield && targets.len() < peers.len() && sources.all(is_whole) {
             targets.push(*owner);
         }
@@ -140,7 +146,10 @@ impl<'a> RingGaps<'a> {
         if self.members.is_empty() {
             return None;
         }
-        let peers = self.readers(slot).into_iter().filter(|one| *one != member);
+        let peers = self
+            .readers(slot)
+            .into_iter()
+            .filter(|handle| *handle != member);
         peers.filter_map(|peer| self.gap(member, peer, slot)).max()
     }
 
@@ -150,7 +159,8 @@ impl<'a> RingGaps<'a> {
         for ((member, gap), slots) in self.lacking() {
             for slot in slots {
                 let owner = self.ring.sets(slot).owner();
-                let is_better = |one| Some(one) != owner && self.worst(one, slot) < Some(gap);
+                let is_better =
+                    |handle| Some(handle) != owner && self.worst(handle, slot) < Some(gap);
                 if Some(member) != owner && self.readers(slot).into_iter().any(is_better) {
                     found.entry(member).or_default().insert(slot);
                 }
@@ -178,7 +188,7 @@ impl<'a> RingGaps<'a> {
             self.ring
                 .sets(*slot)
                 .owner()
-                .is_some_and(|one| !self.is_uncopied(one, *slot))
+                .is_some_and(|handle| !self.is_uncopied(handle, *slot))
         };
         uncopied
             .flat_map(|(_, slots)| slots)
@@ -206,7 +216,7 @@ impl<'a> RingGaps<'a> {
         for slot in self.ring.slots.slots() {
             let readers = self.readers(slot);
             for member in &readers {
-                let peers = readers.iter().filter(|one| *one != member);
+                let peers = readers.iter().filter(|handle| *handle != member);
                 if let Some(worst) = peers.filter_map(|peer| gap(*member, *peer, slot)).max() {
                     found.entry((*member, worst)).or_default().push(slot);
                 }

@@ -203,7 +203,8 @@ impl Loads {
             // A new leader may find a plan that is old, or can no longer be committed.
             let plan = ring.plans.get(&ring.last_plan);
             let current = plan.filter(|plan| plan.base_layout_epoch == ring.layout_epoch);
-            let age_ms = current.map_or(u64::MAX, |it| wall_ms.saturating_sub(it.created_at_ms));
+            let age_ms =
+                current.map_or(u64::MAX, |plan| wall_ms.saturating_sub(plan.created_at_ms));
             hold_ms = hold_ms.saturating_sub(age_ms);
         }
         self.stored_plan = (ring.last_plan, now_ms + hold_ms);
@@ -250,7 +251,7 @@ impl Reports {
         // A node that has not adopted the last conversion uses obsolete slot numbers.
         if self
             .node(node)
-            .is_none_or(|one| one.adopted < ring.converted)
+            .is_none_or(|report| report.adopted < ring.converted)
         {
             return;
         }

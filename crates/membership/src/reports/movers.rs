@@ -26,9 +26,16 @@ const MAX_FENCED_DELAY_MS: u64 = 500;
 /// Changes whenever a move's claim begins or ends: its task, token and number of failures.
 type Attempt = (Task, Option<Token>, u32);
 
-fn attempt(one: &Move) -> Attempt {
-    let failures = one.failure.as_ref().map_or(0, |it| it.count);
-    (one.task, one.claim.as_ref().map(|it| it.token), failures)
+fn attempt(slot_move: &Move) -> Attempt {
+    let failures = slot_move
+        .failure
+        .as_ref()
+        .map_or(0, |failure| failure.count);
+    (
+        slot_move.task,
+        slot_move.claim.as_ref().map(|claim| claim.token),
+        failures,
+    )
 }
 
 /// What a mover found when it compared the stores with the map.
@@ -78,14 +85,24 @@ impl Movers {
         self.called_ms
             .retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < MOVER_TIMEOUT_MS);
         let moves = ring.external.moves.active();
-        let timed = moves.filter(|(_, one)| one.claim.is_some() || one.failure.is_some());
-        let timer = |(id, one): (&MoveId, &Move)| {
-            (*id, (attempt(one), now_ms - self.age_ms(*id, one, now_ms)))
+        let timed =
+            moves.filter(|(_, slot_move)| slot_move.claim.is_some() || slot_move.failure.is_some());
+        let timer = |(id, slot_move): (&MoveId, &Move)| {
+            (
+                *id,
+                (
+                    attempt(slot_move),
+                    now_ms - self.age_ms(*id, slot_move, now_ms),
+                ),
+            )
         };
         self.timers = timed.map(timer).collect();
         let moves = &ring.external.moves;
-        self.progress
-            .retain(|id, (task, _)| moves.get(id).is_some_and(|one| one.task == *task));
+        self.progress.retain(|id, (task, _)| {
+            moves
+                .get(id)
+                .is_some_and(|slot_move| slot_move.task == *task)
+        });
     }
 
     /// Notes a call of the mover with this name.
@@ -130,11 +147,11 @@ impl Movers {
 
     /// Starts a claim's lease again. Returns false if `token` is not current.
     pub fn renew(&mut self, ring: &RingState, token: Token, now_ms: u64) -> bool {
-        let Some((id, one)) = ring.external.claimed(|claim| claim.token == token) else {
+        let Some((id, slot_move)) = ring.external.claimed(|claim| claim.token == token) else {
             return false;
         };
-        self.timers.insert(id, (attempt(one), now_ms));
-        if let Some(claim) = &one.claim {
+        self.timers.insert(id, (attempt(slot_move), now_ms));
+        if let Some(claim) = &slot_move.claim {
             self.heard(&claim.mover, now_ms);
         }
         true
@@ -167,12 +184,13 @@ impl Movers {
 
     /// The time until a move's claim expires, in ms, if it has one.
     #[must_use]
-    pub fn lease_left_ms(&self, id: MoveId, one: &Move, now_ms: u64) -> Option<u64> {
+    pub fn lease_left_ms(&self, id: MoveId, slot_move: &Move, now_ms: u64) -> Option<u64> {
         Some(
-            one.claim
+            slot_move
+                .claim
                 .as_ref()?
                 .lease_ms
-                .saturating_sub(self.age_ms(id, one, now_ms)),
+                .saturating_sub(self.age_ms(id, slot_move, now_ms)),
         )
     }
 
@@ -184,10 +202,11 @@ impl Movers {
         now_ms: u64,
     ) -> impl Iterator<Item = (MoveId, &'a Move, Option<Wait>)> + use<'a> {
         let gate = Gate::new(state, ring);
-        ring.external.moves.iter().map(move |(&id, one)| {
-            let left_ms = retry_delay_ms(one).saturating_sub(self.age_ms(id, one, now_ms));
+        ring.external.moves.iter().map(move |(&id, slot_move)| {
+            let left_ms =
+                retry_delay_ms(slot_move).saturating_sub(self.age_ms(id, slot_move, now_ms));
             let backoff = (left_ms > 0).then_some(Wait::Backoff(left_ms));
-            (id, one, gate.wait(id, one).or(backoff))
+            (id, slot_move, gate.wait(id, slot_move).or(backoff))
         })
     }
 
@@ -198,27 +217,27 @@ impl Movers {
             .waits(state, ring, now_ms)
             .filter(|(.., wait)| wait.is_none());
         // Tasks that keep failing go last among their kind, so that they cannot starve the others.
-        let first = ready.min_by_key(|(id, one, _)| (attempt(one), *id));
-        first.map(|(id, one, _)| (id, one.task))
+        let first = ready.min_by_key(|(id, slot_move, _)| (attempt(slot_move), *id));
+        first.map(|(id, slot_move, _)| (id, slot_move.task))
     }
 
-    fn age_ms(&self, id: MoveId, one: &Move, now_ms: u64) -> u64 {
+    fn age_ms(&self, id: MoveId, slot_move: &Move, now_ms: u64) -> u64 {
         let timer = self
             .timers
             .get(&id)
-            .filter(|(seen, _)| *seen == attempt(one));
+            .filter(|(seen, _)| *seen == attempt(slot_move));
         timer.map_or(0, |(_, since_ms)| now_ms.saturating_sub(*since_ms))
     }
 }
 
-fn retry_delay_ms(one: &Move) -> u64 {
-    let Some(failure) = &one.failure else {
+fn retry_delay_ms(slot_move: &Move) -> u64 {
+    let Some(failure) = &slot_move.failure else {
         return 0;
     };
-    let limit_ms = match (one.task, failure.task) {
+    let limit_ms = match (slot_move.task, failure.task) {
         // After a failed fence, the delay comes before the catch-up, while the slots serve.
         (Task::Fence, _) | (Task::Unfence, Task::Fence) => 0,
-        _ if one.fenced_since_ms.is_some() => MAX_FENCED_DELAY_MS,
+        _ if slot_move.fenced_since_ms.is_some() => MAX_FENCED_DELAY_MS,
         _ => MAX_DELAY_MS,
     };
     limit_ms.min(FIRST_DELAY_MS << failure.count.saturating_sub(1).min(10))

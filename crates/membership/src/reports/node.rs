@@ -305,7 +305,7 @@ pub struct SlotReport {
 impl NodeReport {
     pub(crate) fn is_synced(&self, session: SessionId, since: Epoch) -> bool {
         let progress = self.repartition.as_ref();
-        progress.is_some_and(|one| one.session == session && one.synced >= since)
+        progress.is_some_and(|progress| progress.session == session && progress.synced >= since)
     }
 
     /// The sessions for which the node has reported slots. O(sessions x log slots).

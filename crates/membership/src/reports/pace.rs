@@ -94,7 +94,7 @@ impl Pace {
     pub(crate) fn failures(&self) -> u32 {
         self.owners
             .values()
-            .map(|one| one.failures)
+            .map(|limits| limits.failures)
             .max()
             .unwrap_or(0)
     }

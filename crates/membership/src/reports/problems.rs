@@ -79,7 +79,7 @@ impl Reports {
     /// Postpones the automatic removal of the connected nodes whose stores are busy or loading.
     pub(crate) fn spare_occupied_stores(&mut self, now_ms: u64) {
         for node in self.problems.keys() {
-            let severity = self.problem(node).map(|one| one.severity);
+            let severity = self.problem(node).map(|problem| problem.severity);
             if matches!(severity, Some(Severity::Busy | Severity::Loading)) {
                 self.spared.insert(node.clone(), now_ms);
             }

@@ -22,7 +22,7 @@ impl Reports {
     /// Records why a member's handshake was refused. Other nodes are ignored, which bounds the memory.
     pub fn refused(&mut self, ring: &RingState, node: &NodeId, message: &str, now_ms: u64) {
         if ring.members.contains_key(node) {
-            let printable = message.chars().filter(|one| !one.is_control());
+            let printable = message.chars().filter(|character| !character.is_control());
             let refusal = Refusal {
                 message: printable.take(MAX_CHARS).collect(),
                 at_ms: now_ms,
@@ -41,5 +41,6 @@ impl Reports {
 }
 
 fn is_lost(ring: &RingState, node: &NodeId) -> bool {
-    ring.registered(node).is_some_and(|one| one.lost)
+    ring.registered(node)
+        .is_some_and(|registration| registration.lost)
 }

@@ -26,7 +26,7 @@ pub(crate) struct Repairs {
 impl Repairs {
     pub(crate) fn see(&mut self, ring: &RingState, now_ms: u64) {
         self.blocked_since_ms.take_if(|_| ring.transition.is_none());
-        let step = ring.transition.as_ref().map(|one| one.step);
+        let step = ring.transition.as_ref().map(|transition| transition.step);
         let was_prepared = std::mem::replace(&mut self.is_prepared, step == Some(Step::Prepared));
         let Some(refill) = ring.running_refill() else {
             if now_ms >= self.fresh_until_ms {
@@ -43,7 +43,7 @@ impl Repairs {
             self.refilled.clear();
             for slot in refill.target.keys() {
                 self.refilled
-                    .extend(ring.sets(*slot).gainers().map(|one| (one, *slot)));
+                    .extend(ring.sets(*slot).gainers().map(|handle| (handle, *slot)));
             }
         }
         self.fresh_until_ms = now_ms + FRESH_MS;

@@ -53,7 +53,7 @@ pub(crate) fn by_slot(
         let Some((owner, sizes)) = table
             .list(slot)
             .first()
-            .and_then(|one| members.get_key_value(one))
+            .and_then(|owner| members.get_key_value(owner))
         else {
             continue;
         };

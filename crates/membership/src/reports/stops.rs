@@ -19,7 +19,7 @@ pub(crate) struct Stops {
 
 impl Stops {
     pub(crate) fn see(&mut self, ring: &RingState, now_ms: u64) {
-        let converting = ring.conversion.as_ref().map(|one| one.begun);
+        let converting = ring.conversion.as_ref().map(|conversion| conversion.begun);
         let stop = converting.or_else(|| Some(ring.sealed_transition()?.step_epoch));
         if self.of != ring.last_transition {
             *self = Self {

@@ -48,7 +48,7 @@ impl StoreSizes {
         self.nodes.retain(|node, _| ring.registered(node).is_some());
         let is_outdated = self
             .current(node, now_ms)
-            .is_some_and(|it| it.epoch > size.epoch);
+            .is_some_and(|stored| stored.epoch > size.epoch);
         if is_outdated || size.epoch > ring.epoch || ring.registered(node).is_none() {
             return;
         }
@@ -82,7 +82,7 @@ impl StoreSizes {
 
     fn within(&self, node: &NodeId, limit_ms: u64, now_ms: u64) -> Option<LastSize> {
         let last = self.nodes.get(node).copied();
-        last.filter(|it| now_ms.saturating_sub(it.at_ms) <= limit_ms)
+        last.filter(|size| now_ms.saturating_sub(size.at_ms) <= limit_ms)
     }
 
     /// Each slot's bytes. Empty without a recent estimate, and until every slot has had one.

@@ -42,15 +42,19 @@ pub(crate) struct Attempts {
 
 impl Attempts {
     pub(crate) fn see(&mut self, ring: &RingState, now_ms: u64) {
-        let is_open = |id| ring.changes.get(&id).is_some_and(|one| !one.phase.ended());
+        let is_open = |id| {
+            ring.changes
+                .get(&id)
+                .is_some_and(|record| !record.phase.ended())
+        };
         if self.began.is_some_and(|(id, _)| !is_open(id)) {
             *self = Self::default();
         }
         let copying = ring
             .transition
             .as_ref()
-            .filter(|one| one.step >= Step::Copying);
-        let first = copying.and_then(|one| one.changes.first());
+            .filter(|transition| transition.step >= Step::Copying);
+        let first = copying.and_then(|transition| transition.changes.first());
         self.began = self.began.or(first.map(|id| (*id, now_ms)));
     }
 

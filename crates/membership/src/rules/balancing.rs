@@ -134,7 +134,7 @@ impl RingState {
     pub(crate) fn cache_round(&self) -> Option<&TransitionState> {
         self.transition
             .as_ref()
-            .filter(|one| one.balances && !self.capabilities().switches_by_batch)
+            .filter(|transition| transition.balances && !self.capabilities().switches_by_batch)
     }
 
     /// Credits the last round with the move of `slot` from its owner in the table to `to`.
@@ -151,8 +151,12 @@ impl RingState {
             return;
         };
         let members = self.members.values();
-        let failed = members.filter(|one| !self.is_up(one.handle) && round.lists(one.handle));
-        for node in failed.map(|one| one.node_id.clone()).collect::<Vec<_>>() {
+        let failed =
+            members.filter(|member| !self.is_up(member.handle) && round.lists(member.handle));
+        for node in failed
+            .map(|member| member.node_id.clone())
+            .collect::<Vec<_>>()
+        {
             self.balance.note_failure(&node, Cause::Unhealthy);
         }
     }
@@ -209,28 +213,28 @@ fn weighted_by_count(
     let ring_weight: u128 = ring
         .candidates()
         .iter()
-        .map(|one| u128::from(one.weight.get()))
+        .map(|candidate| u128::from(candidate.weight.get()))
         .sum();
     let wanted: Vec<_> = candidates
         .iter()
-        .map(|one| {
+        .map(|candidate| {
             // A replacement has the slots of the node that it replaces, and no earlier weight.
             let before = ring
-                .by_handle(one.handle)
-                .map_or(one.weight, |it| it.weight);
-            let (slots, weight) = match (counts.get(&one.handle), before.get()) {
+                .by_handle(candidate.handle)
+                .map_or(candidate.weight, |member| member.weight);
+            let (slots, weight) = match (counts.get(&candidate.handle), before.get()) {
                 (Some(count), before @ 1..) => (*count, u128::from(before)),
                 _ => (table.slot_count() as u128, ring_weight.max(1)),
             };
-            ((u128::from(one.weight.get()) * slots) << 32) / weight
+            ((u128::from(candidate.weight.get()) * slots) << 32) / weight
         })
         .collect();
     let most = wanted.iter().copied().max().unwrap_or(0).max(1);
-    let scale = |(one, wanted): (&Candidate, u128)| {
+    let scale = |(candidate, wanted): (&Candidate, u128)| {
         let scaled = u32::try_from((wanted * u128::from(MAX_WEIGHT)).div_ceil(most)).ok();
         Candidate {
-            weight: scaled.and_then(Weight::new).unwrap_or(one.weight),
-            ..one.clone()
+            weight: scaled.and_then(Weight::new).unwrap_or(candidate.weight),
+            ..candidate.clone()
         }
     };
     candidates.iter().zip(wanted).map(scale).collect()

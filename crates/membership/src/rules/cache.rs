@@ -45,7 +45,7 @@ impl RingState {
     pub(crate) fn empties_servers(&self) -> bool {
         let has_service = |node| {
             self.registered(node)
-                .is_some_and(|one| one.service.is_some())
+                .is_some_and(|registration| registration.service.is_some())
         };
         self.capabilities().may_drop_entries
             && self.kept_generation.is_zero()
@@ -68,13 +68,15 @@ pub(crate) fn aborted_if_unreadable(
         .iter()
         .filter_map(|id| Some((*id, ring.changes.get(id)?)));
     // A removal restores availability, and may need the changes that run with it.
-    let removes = records.clone().any(|(_, one)| one.removal().is_some());
+    let removes = records
+        .clone()
+        .any(|(_, record)| record.removal().is_some());
     if removes || !ring.capabilities().may_drop_entries {
         return Vec::new();
     }
     records
         // A node that drains itself is stopping, so an abort would lose all of its entries.
-        .filter(|(_, one)| one.by == Requester::Operator && !one.accepts_unreadable)
+        .filter(|(_, record)| record.by == Requester::Operator && !record.accepts_unreadable)
         .map(|(id, _)| id)
         .collect()
 }
@@ -143,7 +145,9 @@ pub(crate) fn barrier(
 fn skip_dead_members(ring: &RingState, transition: &TransitionState, barrier: &mut Barrier) {
     for (node, _) in ring.forced_removals() {
         // Before the switch, a transition that gives it slots starts again without it.
-        let is_listed = ring.handle(node).is_some_and(|one| transition.lists(one));
+        let is_listed = ring
+            .handle(node)
+            .is_some_and(|handle| transition.lists(handle));
         if !is_listed || transition.step >= Step::Switched {
             barrier.nodes.remove(node);
         }

@@ -63,7 +63,7 @@ pub(crate) fn next_link(
     let mut left = 0;
     let link = goal.iter().map(|SlotChange { slot, to }| {
         let list = toward(&whole, ring.slots.list(*slot), to);
-        left = left.max(to.iter().filter(|one| !list.contains(one)).count() as u8);
+        left = left.max(to.iter().filter(|handle| !list.contains(handle)).count() as u8);
         with_holder_first(ring, *slot, list)
     });
     Ok((link.collect(), left))
@@ -73,21 +73,21 @@ pub(crate) fn next_link(
 fn toward(whole: &SetConstraints, old: &[Handle], goal: &[Handle]) -> List {
     let spread = |list: &[Handle]| whole.zones.over(list).min(whole.spread);
     let mut list = List::from_slice(old);
-    list.retain(|one| whole.zones.zone(*one).is_some());
+    list.retain(|handle| whole.zones.zone(*handle).is_some());
     loop {
         let (incoming, outgoing) = (without(goal, &list), without(&list, goal));
-        let with = |mut list: List, one: &Handle| {
-            list.push(*one);
+        let with = |mut list: List, handle: &Handle| {
+            list.push(*handle);
             list
         };
-        let shorter = outgoing.iter().map(|one| without(&list, &[*one]));
+        let shorter = outgoing.iter().map(|handle| without(&list, &[*handle]));
         // Of equal options the last wins, so the preferred owner arrives first and the current
         // owner leaves last: it then hands over only once.
         let options: Vec<List> = if list.len() < goal.len() {
             incoming
                 .iter()
                 .rev()
-                .map(|one| with(list.clone(), one))
+                .map(|handle| with(list.clone(), handle))
                 .collect()
         } else if list.len() > goal.len() {
             shorter.collect()
@@ -96,7 +96,7 @@ fn toward(whole: &SetConstraints, old: &[Handle], goal: &[Handle]) -> List {
                 incoming
                     .iter()
                     .rev()
-                    .map(move |one| with(rest.clone(), one))
+                    .map(move |handle| with(rest.clone(), handle))
             };
             shorter.flat_map(swaps).collect()
         } else {
@@ -107,14 +107,14 @@ fn toward(whole: &SetConstraints, old: &[Handle], goal: &[Handle]) -> List {
             None => break,
         }
     }
-    let rank = |one: &Handle| goal.iter().position(|other| other == one);
-    list.sort_by_key(|one| rank(one).unwrap_or(goal.len()));
+    let rank = |handle: &Handle| goal.iter().position(|other| other == handle);
+    list.sort_by_key(|handle| rank(handle).unwrap_or(goal.len()));
     list
 }
 
 /// The handles of `list` that are not in `other`, in order.
 pub(crate) fn without(list: &[Handle], other: &[Handle]) -> List {
-    let rest = list.iter().filter(|one| !other.contains(one));
+    let rest = list.iter().filter(|handle| !other.contains(handle));
     rest.copied().collect()
 }
 
@@ -130,15 +130,15 @@ pub(crate) fn with_holder_first(ring: &RingState, slot: Slot, mut to: List) -> S
 }
 
 /// Whether both changes assign the same setting, so that the later one overrides the earlier.
-fn same_setting(one: &Change, other: &Change) -> bool {
+fn same_setting(a: &Change, b: &Change) -> bool {
     let assigns = matches!(
-        one,
+        a,
         Change::Weight { .. }
             | Change::Zone { .. }
             | Change::Replication { .. }
             | Change::Layout { .. }
     );
-    assigns && one.kind() == other.kind() && one.node() == other.node()
+    assigns && a.kind() == b.kind() && a.node() == b.node()
 }
 
 /// The later change that gives the setting of change `id` another value.
@@ -161,7 +161,9 @@ pub(crate) fn overridden_by(ring: &RingState, id: ChangeId) -> Option<ChangeId> 
 impl RingState {
     /// The changes that have taken effect and wait for the end of the chain.
     pub fn chained(&self) -> impl Iterator<Item = ChangeId> {
-        let open = self.open_changes().filter(|(_, one)| one.is_chained());
+        let open = self
+            .open_changes()
+            .filter(|(_, record)| record.is_chained());
         open.map(|(id, _)| *id)
     }
 

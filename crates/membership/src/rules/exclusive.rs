@@ -26,9 +26,9 @@ pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
     if mode != Mode::Exclusive {
         Ok(())
     } else if config.replication.rf != 1 {
-        mode.require(|it| it.rf_changes)
+        mode.require(|capabilities| capabilities.rf_changes)
     } else if config.strategy == Strategy::Jump {
-        mode.require(|it| it.jump_layout)
+        mode.require(|capabilities| capabilities.jump_layout)
     } else if config.safety_window_ms.is_none() {
         unsupported("serving without a safety window, which limits its leases")
     } else if config.warm_up.hit_ratio_permille().is_some() {
@@ -43,8 +43,10 @@ pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
 pub(crate) fn check_change(ring: &RingState, change: &Change) -> Result<(), Rejection> {
     match change {
         _ if ring.mode() != Mode::Exclusive => Ok(()),
-        Change::Replication { .. } => ring.mode().require(|it| it.rf_changes),
-        Change::Layout { to: Strategy::Jump } => ring.mode().require(|it| it.jump_layout),
+        Change::Replication { .. } => ring.mode().require(|capabilities| capabilities.rf_changes),
+        Change::Layout { to: Strategy::Jump } => {
+            ring.mode().require(|capabilities| capabilities.jump_layout)
+        }
         _ => Ok(()),
     }
 }
@@ -59,9 +61,9 @@ pub(crate) fn check_command(
         _ if ring.mode() != Mode::Exclusive => Ok(()),
         RingCommand::Requeue { .. } if state.rules().yields_to_later_changes => Ok(()),
         RingCommand::Convert { .. } | RingCommand::Repartition { .. } => {
-            ring.mode().require(|it| it.conversions)
+            ring.mode().require(|capabilities| capabilities.conversions)
         }
-        RingCommand::Rebuild { .. } => ring.mode().require(|it| it.rebuilds),
+        RingCommand::Rebuild { .. } => ring.mode().require(|capabilities| capabilities.rebuilds),
         RingCommand::Requeue { .. } | RingCommand::Replan { .. } if ring.has_switched_slots() => {
             unsupported("restarting a transition that has switched slots")
         }
@@ -79,7 +81,10 @@ impl TransitionState {
 impl RingState {
     /// The slots of an exclusive ring that the running transition has switched, with their earlier owners.
     pub(crate) fn switched_slots(&self) -> impl Iterator<Item = (Slot, Handle)> {
-        let origins = self.transition.iter().flat_map(|one| &one.origin);
+        let origins = self
+            .transition
+            .iter()
+            .flat_map(|transition| &transition.origin);
         origins
             .filter(|(slot, origin)| self.slots.list(**slot) != [**origin])
             .map(|(slot, origin)| (*slot, *origin))
@@ -102,9 +107,9 @@ impl RingState {
         let mut open = self
             .open_changes()
             .filter(|_| self.capabilities().has_leases);
-        let found = open.find(|(_, one)| one.removal().is_some_and(|(dead, _)| dead == node));
+        let found = open.find(|(_, record)| record.removal().is_some_and(|(dead, _)| dead == node));
         found
-            .filter(|(_, one)| one.by == Requester::Leader)
+            .filter(|(_, record)| record.by == Requester::Leader)
             .map(|(id, _)| *id)
     }
 
@@ -133,10 +138,10 @@ impl RingState {
             // An abort removes the joiners, but those that own slots must remain members.
             transition.joining.retain(|node| {
                 let member = self.members.get_mut(node);
-                let owner = member.filter(|one| {
+                let owner = member.filter(|member| {
                     self.slots
                         .slots()
-                        .any(|slot| self.slots.list(slot) == [one.handle])
+                        .any(|slot| self.slots.list(slot) == [member.handle])
                 });
                 if let Some(member) = owner {
                     member.state = MemberState::Active;
@@ -145,10 +150,13 @@ impl RingState {
                 !stay.contains(node)
             });
         }
-        let withdrawn = self.transition.as_ref().and_then(|one| one.withdrawn);
+        let withdrawn = self
+            .transition
+            .as_ref()
+            .and_then(|transition| transition.withdrawn);
         let open = self.open_changes();
         for (id, change) in open
-            .map(|(id, one)| (*id, one.change.clone()))
+            .map(|(id, record)| (*id, record.change.clone()))
             .collect::<Vec<_>>()
         {
             let has_joined = change.joiner().is_some_and(|node| stay.contains(node));
@@ -199,7 +207,10 @@ impl RingState {
         if let Some(transition) = &mut self.transition {
             // The abort would end the registration of a joiner whose change has ended.
             transition.changes.retain(|id| {
-                let joiner = self.changes.get(id).and_then(|one| one.change.joiner());
+                let joiner = self
+                    .changes
+                    .get(id)
+                    .and_then(|record| record.change.joiner());
                 joiner.is_none_or(|node| transition.joining.contains(node) && Some(node) != dead)
             });
         }

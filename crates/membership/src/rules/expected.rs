@@ -24,19 +24,25 @@ pub struct Expected {
 impl Expected {
     /// The members of a zone, in node ID order.
     pub(crate) fn members_in<'a>(&'a self, zone: &'a Zone) -> impl Iterator<Item = &'a NodeId> {
-        let inside = self.members.iter().filter(move |(_, one)| one.0 == *zone);
+        let inside = self
+            .members
+            .iter()
+            .filter(move |(_, member)| member.0 == *zone);
         inside.map(|(node, _)| node)
     }
 
     /// The zones that have a member with a nonzero weight.
     pub(crate) fn zones(&self) -> BTreeSet<&Zone> {
-        let weighted = self.members.values().filter(|one| one.1.get() > 0);
-        weighted.map(|one| &one.0).collect()
+        let weighted = self.members.values().filter(|member| member.1.get() > 0);
+        weighted.map(|member| &member.0).collect()
     }
 
     /// The number of members with a nonzero weight.
     pub(crate) fn weighted(&self) -> usize {
-        self.members.values().filter(|one| one.1.get() > 0).count()
+        self.members
+            .values()
+            .filter(|member| member.1.get() > 0)
+            .count()
     }
 
     /// The most zones that a set of `rf` replicas can span.

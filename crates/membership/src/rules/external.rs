@@ -43,9 +43,9 @@ pub(crate) fn check(state: &State, config: &RingConfig) -> Result<(), Rejection>
     if mode != Mode::External {
         Ok(())
     } else if !config.strategy.is_slots() && !takes_tokens {
-        mode.require(|it| it.computed_layouts)
+        mode.require(|capabilities| capabilities.computed_layouts)
     } else if config.safety_window_ms.is_some() {
-        mode.require(|it| it.safety_window)
+        mode.require(|capabilities| capabilities.safety_window)
     } else if config.soak_ms > 0 {
         unsupported(NO_SOAK)
     } else {
@@ -56,8 +56,10 @@ pub(crate) fn check(state: &State, config: &RingConfig) -> Result<(), Rejection>
 pub(crate) fn check_change(ring: &RingState, change: &Change) -> Result<(), Rejection> {
     match change {
         _ if ring.mode() != Mode::External => Ok(()),
-        Change::Replication { .. } => ring.mode().require(|it| it.rf_changes),
-        Change::Layout { .. } => ring.mode().require(|it| it.computed_layouts),
+        Change::Replication { .. } => ring.mode().require(|capabilities| capabilities.rf_changes),
+        Change::Layout { .. } => ring
+            .mode()
+            .require(|capabilities| capabilities.computed_layouts),
         _ => Ok(()),
     }
 }
@@ -103,41 +105,44 @@ pub(crate) fn too_few_slots(config: &RingConfig, nodes: usize) -> Option<String>
     ))
 }
 
-pub(crate) fn has_same_members(one: &[Handle], other: &[Handle]) -> bool {
-    one.len() == other.len() && without(one, other).is_empty()
+pub(crate) fn has_same_members(a: &[Handle], b: &[Handle]) -> bool {
+    a.len() == b.len() && without(a, b).is_empty()
 }
 
 /// The member of a switched slot's new set that its activation should make the owner. The current choice stays
 /// unless it is down or `deposed`. Otherwise a member of the old set has the best chance of holding every write.
 pub(crate) fn successor(ring: &RingState, slot: Slot, deposed: Option<Handle>) -> Handle {
     let (new, old) = (ring.slots.list(slot), ring.external.unactivated_set(slot));
-    let rank = |one: &Handle| {
-        let is_incoming = old.is_some_and(|old| !old.contains(one));
+    let rank = |handle: &Handle| {
+        let is_incoming = old.is_some_and(|old| !old.contains(handle));
         (
-            !ring.is_up(*one),
-            Some(*one) == deposed,
-            *one != new[0],
-            ring.is_away(*one),
+            !ring.is_up(*handle),
+            Some(*handle) == deposed,
+            *handle != new[0],
+            ring.is_away(*handle),
             is_incoming,
         )
     };
     let best = new.iter().copied().min_by_key(rank);
-    best.filter(|one| ring.is_up(*one)).unwrap_or(new[0])
+    best.filter(|handle| ring.is_up(*handle)).unwrap_or(new[0])
 }
 
 /// Whether a move would give slots to an owner that is down, although another member could take them.
-pub(crate) fn is_misdirected(ring: &RingState, one: &Move) -> bool {
-    let has_choice = |new: &[Handle]| !ring.is_up(new[0]) && new.iter().any(|it| ring.is_up(*it));
-    let mut sets = one
+pub(crate) fn is_misdirected(ring: &RingState, slot_move: &Move) -> bool {
+    let has_choice =
+        |new: &[Handle]| !ring.is_up(new[0]) && new.iter().any(|handle| ring.is_up(*handle));
+    let mut sets = slot_move
         .slots
         .iter()
         .map(|slot| ring.slots.list(*slot))
-        .zip(&one.other_sets);
-    match one.task {
-        _ if one.origin != Origin::Transition => false,
+        .zip(&slot_move.other_sets);
+    match slot_move.task {
+        _ if slot_move.origin != Origin::Transition => false,
         Task::Activate => sets.any(|(new, _)| has_choice(new)),
         // The owners that a transition has planned change with its goals.
-        _ if one.source.is_none() && one.target.is_none() && !one.is_handover => false,
+        _ if slot_move.source.is_none() && slot_move.target.is_none() && !slot_move.is_handover => {
+            false
+        }
         task => {
             task.precedes_switch() && sets.any(|(old, new)| old[0] != new[0] && has_choice(new))
         }
@@ -165,19 +170,23 @@ pub struct SlotGroup {
 impl RingState {
     /// The old and new replica sets of a move's slots.
     #[must_use]
-    pub fn slot_groups(&self, one: &Move) -> Vec<SlotGroup> {
+    pub fn slot_groups(&self, slot_move: &Move) -> Vec<SlotGroup> {
         let mut groups: BTreeMap<(&[Handle], &[Handle]), Vec<Slot>> = BTreeMap::new();
-        for (at, slot) in one.slots.iter().enumerate() {
+        for (at, slot) in slot_move.slots.iter().enumerate() {
             let current = self.slots.list(*slot);
-            let other = one.other_sets.get(at).map_or(&[][..], |set| set);
-            let sets = match one.task {
+            let other = slot_move.other_sets.get(at).map_or(&[][..], |set| set);
+            let sets = match slot_move.task {
                 Task::Activate => (other, current),
                 Task::Delete => (current, current),
                 _ => (current, other),
             };
             groups.entry(sets).or_default().push(*slot);
         }
-        let names = |set: &[Handle]| set.iter().filter_map(|it| self.node_of(*it)).collect();
+        let names = |set: &[Handle]| {
+            set.iter()
+                .filter_map(|handle| self.node_of(*handle))
+                .collect()
+        };
         let group = |((old, new), slots)| SlotGroup {
             slots,
             old: names(old),
@@ -206,12 +215,13 @@ impl RingState {
 
     pub(crate) fn is_maintained(&self, member: Handle) -> bool {
         self.by_handle(member)
-            .is_some_and(|one| self.maintenance.contains_key(&one.node_id))
+            .is_some_and(|member| self.maintenance.contains_key(&member.node_id))
     }
 
     /// The old and new owners of a move's slots, with repetitions.
-    pub(crate) fn owners_of<'a>(&'a self, one: &'a Move) -> impl Iterator<Item = Handle> {
-        self.sets_of(one).filter_map(|set| set.first().copied())
+    pub(crate) fn owners_of<'a>(&'a self, slot_move: &'a Move) -> impl Iterator<Item = Handle> {
+        self.sets_of(slot_move)
+            .filter_map(|set| set.first().copied())
     }
 
     /// The token of the running recovery's survey. It exceeds every token of the lost history, whose
@@ -241,14 +251,18 @@ impl RingState {
     }
 
     /// Whether a move's task names `node`.
-    pub(crate) fn involves(&self, one: &Move, node: &NodeId) -> bool {
-        let is_listed = |handle| self.sets_of(one).any(|set| set.contains(&handle));
-        one.source.iter().chain(&one.target).any(|it| it == node)
+    pub(crate) fn involves(&self, slot_move: &Move, node: &NodeId) -> bool {
+        let is_listed = |handle| self.sets_of(slot_move).any(|set| set.contains(&handle));
+        slot_move
+            .source
+            .iter()
+            .chain(&slot_move.target)
+            .any(|named| named == node)
             || self.handle(node).is_some_and(is_listed)
     }
 
-    fn sets_of<'a>(&'a self, one: &'a Move) -> impl Iterator<Item = &'a [Handle]> {
-        let current = one.slots.iter().map(|slot| self.slots.list(*slot));
-        current.chain(one.other_sets.iter().map(List::as_slice))
+    fn sets_of<'a>(&'a self, slot_move: &'a Move) -> impl Iterator<Item = &'a [Handle]> {
+        let current = slot_move.slots.iter().map(|slot| self.slots.list(*slot));
+        current.chain(slot_move.other_sets.iter().map(List::as_slice))
     }
 }

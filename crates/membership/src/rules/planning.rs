@@ -93,6 +93,6 @@ pub(crate) fn holders(ring: &RingState, fold: &Fold) -> Vec<Holder> {
             })
         })
         .collect();
-    holders.sort_by(|one, other| one.node.cmp(&other.node));
+    holders.sort_by(|a, b| a.node.cmp(&b.node));
     holders
 }

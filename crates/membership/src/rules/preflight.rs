@@ -81,7 +81,7 @@ pub(crate) fn check_other_holder(
         return Ok(());
     };
     let known = expected.members.get(node);
-    let alone = known.is_some_and(|one| one.1.get() > 0) && expected.weighted() == 1;
+    let alone = known.is_some_and(|member| member.1.get() > 0) && expected.weighted() == 1;
     let single = ring.moves_single_replicas && expected.replication.rf == 1;
     if alone && ring.founded && ring.capabilities().protects_writes && !single {
         return Err(Rejection::ReplacesOnlyHolder {
@@ -96,7 +96,7 @@ pub(crate) fn check_other_holder(
 pub(crate) fn drain_zone(expected: &Expected, zone: &Zone, accept: bool) -> Result<(), Rejection> {
     let rf = expected.replication.rf;
     let mut after = expected.clone();
-    after.members.retain(|_, one| one.0 != *zone);
+    after.members.retain(|_, member| member.0 != *zone);
     let left = after.weighted();
     if left < usize::from(rf) {
         let zone = zone.clone();

@@ -43,14 +43,18 @@ impl RingState {
     /// The running transition, if it is a refill.
     #[must_use]
     pub fn running_refill(&self) -> Option<&TransitionState> {
-        self.transition.as_ref().filter(|one| one.is_refill())
+        self.transition.as_ref().filter(|refill| refill.is_refill())
     }
 
     /// The slot table, including the replicas that the running refill has set aside.
     #[must_use]
     pub fn full_table(&self) -> Cow<'_, SlotTable> {
         let mut table = Cow::Borrowed(&self.slots);
-        for (slot, list) in self.running_refill().iter().flat_map(|one| &one.target) {
+        for (slot, list) in self
+            .running_refill()
+            .iter()
+            .flat_map(|refill| &refill.target)
+        {
             table.to_mut().set(*slot, list);
         }
         table
@@ -61,13 +65,13 @@ impl RingState {
         self.refills.waiting.contains_key(node)
             || self
                 .running_refill()
-                .is_some_and(|one| one.refilling.contains(node))
+                .is_some_and(|refill| refill.refilling.contains(node))
     }
 
     /// Whether the last refill of `node` recently ran out of time.
     pub(crate) fn is_partly_filled(&self, node: &NodeId) -> bool {
         let cold = self.refills.cold.get(node);
-        cold.is_some_and(|one| one.shortfall.unfinished > 0)
+        cold.is_some_and(|cold| cold.shortfall.unfinished > 0)
     }
 
     /// The slots that the running refill copies to `member`.
@@ -75,8 +79,8 @@ impl RingState {
         let slots = self
             .running_refill()
             .into_iter()
-            .flat_map(|one| one.target.keys().copied());
-        slots.filter(move |slot| self.sets(*slot).gainers().any(|one| one == member))
+            .flat_map(|refill| refill.target.keys().copied());
+        slots.filter(move |slot| self.sets(*slot).gainers().any(|handle| handle == member))
     }
 
     /// Whether this replica waits for a refill to start.
@@ -85,7 +89,7 @@ impl RingState {
         !waiting.is_empty()
             && self
                 .by_handle(member)
-                .and_then(|one| waiting.get(&one.node_id))
+                .and_then(|member| waiting.get(&member.node_id))
                 .is_some_and(|slots| slots.contains(&slot))
     }
 
@@ -99,7 +103,7 @@ impl RingState {
     pub(crate) fn slots_of_unfilled_owners(&self) -> BTreeSet<Slot> {
         let owned = self.waiting_replicas().filter(|(member, slot)| {
             let readers = self.sets(*slot).read_set();
-            readers.first() == Some(member) && readers.iter().any(|one| self.is_up(*one))
+            readers.first() == Some(member) && readers.iter().any(|handle| self.is_up(*handle))
         });
         owned.map(|(_, slot)| slot).collect()
     }
@@ -109,7 +113,9 @@ impl RingState {
         self.waiting_replicas().filter(|(member, slot)| {
             let sets = self.sets(*slot);
             let is_placed = self.running_refill().is_some() || sets.read_set().contains(member);
-            let has_source = sets.owner().is_some_and(|one| self.is_source(one, *slot));
+            let has_source = sets
+                .owner()
+                .is_some_and(|handle| self.is_source(handle, *slot));
             is_placed && sets.new.contains(member) && has_source && self.is_up(*member)
         })
     }
@@ -121,7 +127,9 @@ impl RingState {
     /// Whether the running transition would take a slot from a filled owner, and leave it no filled replica.
     pub(crate) fn drops_last_source(&self) -> bool {
         self.waiting_replicas().any(|(_, slot)| {
-            let (sets, is_source) = (self.sets(slot), |one: &Handle| self.is_source(*one, slot));
+            let (sets, is_source) = (self.sets(slot), |handle: &Handle| {
+                self.is_source(*handle, slot)
+            });
             sets.old.first().is_some_and(is_source) && !sets.new.iter().any(is_source)
         })
     }

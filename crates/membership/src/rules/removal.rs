@@ -128,7 +128,10 @@ pub(crate) fn check_rebuild(
     }
     let AtRisk { too_few, nobody } = AtRisk::without(ring, member);
     // A transition from or to one replica could end, or roll back, onto the empty directory alone.
-    let moving = ring.transition.iter().flat_map(|one| one.target.keys());
+    let moving = ring
+        .transition
+        .iter()
+        .flat_map(|transition| transition.target.keys());
     let single = moving.copied().filter(|slot| {
         let sets = ring.sets(*slot);
         let is_listed = sets.old.contains(&member.handle) || sets.new.contains(&member.handle);
@@ -186,7 +189,11 @@ pub(crate) fn given_up(ring: &RingState) -> Vec<Slot> {
     }
     let up = up(ring);
     let is_given_up = |slot: &Slot| {
-        let nobody = !ring.slots.list(*slot).iter().any(|one| up.contains(one));
+        let nobody = !ring
+            .slots
+            .list(*slot)
+            .iter()
+            .any(|handle| up.contains(handle));
         nobody && quoted.iter().any(|slots| slots.contains(*slot))
     };
     ring.slots.slots().filter(is_given_up).collect()
@@ -263,7 +270,10 @@ pub(crate) fn blocks_failover(ring: &RingState, dead: &Member) -> bool {
         owners.contains(&list[0]) && list.contains(&dead.handle)
     };
     // The operator's intervals may be far larger than the ring.
-    let is_accepted = |slot: &Slot| ring.forced_removals().any(|(_, one)| one.gives_up(*slot));
+    let is_accepted = |slot: &Slot| {
+        ring.forced_removals()
+            .any(|(_, removal)| removal.gives_up(*slot))
+    };
     let slots = ring.slots.slots().filter(blocks).filter(is_accepted);
     ring.capabilities().protects_writes
         && !ring.is_known_stopped(&dead.node_id)
@@ -323,7 +333,8 @@ impl AtRisk {
             let live = list.iter().filter(|handle| up.contains(handle));
             if live.clone().next().is_none() {
                 at_risk.nobody.push(slot);
-            } else if live.filter(|one| ring.is_intact(**one)).count() < quorum(ring, w, slot) {
+            } else if live.filter(|handle| ring.is_intact(**handle)).count() < quorum(ring, w, slot)
+            {
                 at_risk.too_few.push(slot);
             }
         }

@@ -51,6 +51,8 @@ impl RingState {
 
     /// The epoch since which every slot must be verified before any retained replica is deleted.
     pub(crate) fn unproven_since(&self) -> Option<Epoch> {
-        self.cutover.filter(|one| !one.proven).map(|one| one.epoch)
+        self.cutover
+            .filter(|cutover| !cutover.proven)
+            .map(|cutover| cutover.epoch)
     }
 }

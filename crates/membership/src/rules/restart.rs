@@ -78,7 +78,11 @@ fn needs(ring: &RingState, up: &BTreeSet<Handle>) -> Vec<Need> {
             needs.push(Need {
                 slot,
                 list: group.list.to_vec(),
-                up: group.list.iter().filter(|one| up.contains(one)).count(),
+                up: group
+                    .list
+                    .iter()
+                    .filter(|handle| up.contains(handle))
+                    .count(),
                 need: most(of),
             });
         }
@@ -90,7 +94,9 @@ fn handles(ring: &RingState, up: impl Fn(&NodeId) -> bool) -> BTreeSet<Handle> {
     let members = ring.members.values();
     members
         .filter(|member| up(&member.node_id))
-        .filter(|one| !ring.is_unfilled(&one.node_id) && !ring.is_partly_filled(&one.node_id))
+        .filter(|member| {
+            !ring.is_unfilled(&member.node_id) && !ring.is_partly_filled(&member.node_id)
+        })
         .map(|member| member.handle)
         .collect()
 }

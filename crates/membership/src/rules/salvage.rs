@@ -57,8 +57,8 @@ impl RingState {
         let up = self
             .members
             .values()
-            .filter(|one| !self.is_down(&one.node_id));
-        let up: BTreeSet<Handle> = up.map(|one| one.handle).collect();
+            .filter(|member| !self.is_down(&member.node_id));
+        let up: BTreeSet<Handle> = up.map(|member| member.handle).collect();
         for (slot, new) in &mut transition.target {
             let source = self.slots.list(*slot)[0];
             if failed.contains(&new[0]) && up.contains(&source) {
@@ -77,10 +77,13 @@ impl RingState {
             .map(|slot| self.slots.list(slot)[0])
             .collect();
         for id in &transition.changes {
-            let Some(change) = self.changes.get(id).map(|one| one.change.clone()) else {
+            let Some(change) = self.changes.get(id).map(|record| record.change.clone()) else {
                 continue;
             };
-            let owns = |node| self.handle(node).is_some_and(|one| owners.contains(&one));
+            let owns = |node| {
+                self.handle(node)
+                    .is_some_and(|handle| owners.contains(&handle))
+            };
             let leaver = change
                 .vacates()
                 .filter(|node| transition.draining.contains(*node));
@@ -94,13 +97,15 @@ impl RingState {
             if keeps_slots || !self.pins.of(node).is_empty() {
                 continue;
             }
-            if self.is_force_removed(node) || !self.retained.iter().any(|one| one.node == *node) {
+            if self.is_force_removed(node)
+                || !self.retained.iter().any(|copies| copies.node == *node)
+            {
                 self.remove_member(node);
             }
             // A queued forced removal of the member has nothing left to do either.
             let removals = self
                 .open_changes()
-                .filter(|(_, one)| one.removal().is_some_and(|(dead, _)| dead == node));
+                .filter(|(_, record)| record.removal().is_some_and(|(dead, _)| dead == node));
             for done in removals.map(|(id, _)| *id).chain([*id]).collect::<Vec<_>>() {
                 self.set_phase(done, ChangePhase::Done);
             }
@@ -121,8 +126,8 @@ impl RingState {
         let active = self
             .members
             .values()
-            .filter(|one| one.state != MemberState::Draining);
-        let mut unnumbered: BTreeSet<_> = active.map(|one| &one.node_id).collect();
+            .filter(|member| member.state != MemberState::Draining);
+        let mut unnumbered: BTreeSet<_> = active.map(|member| &member.node_id).collect();
         let all = numbered.chain(&former).chain(self.members.keys());
         self.buckets = all
             .filter(|node| unnumbered.remove(node))

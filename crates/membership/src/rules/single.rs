@@ -30,7 +30,7 @@ impl RingState {
         let first = self
             .transition
             .as_ref()
-            .and_then(|one| one.target.keys().next());
+            .and_then(|transition| transition.target.keys().next());
         !self.capabilities().switch_changes_owner
             && first.is_some_and(|slot| self.sets(*slot).replaces_all())
     }
@@ -48,7 +48,7 @@ impl RingState {
     /// abandoned.
     pub(crate) fn is_past_rollback(&self) -> bool {
         let switched = self.transition_at(Step::Switched);
-        switched.is_some_and(|one| one.changes.is_empty()) && self.seals_at_switch()
+        switched.is_some_and(|transition| transition.changes.is_empty()) && self.seals_at_switch()
     }
 
     /// The running transition, if its joint step has sealed slots now.

@@ -98,11 +98,15 @@ pub(crate) fn renumber(ring: &RingState, expected: &mut Expected, change: &Chang
         Change::Layout { .. } => {
             // Other strategies do not record the join order. Handles follow it until one is reused.
             *buckets = members.keys().cloned().collect();
-            buckets.sort_by_key(|node| ring.members.get(node).map_or(u16::MAX, |one| one.handle.0));
+            buckets.sort_by_key(|node| {
+                ring.members
+                    .get(node)
+                    .map_or(u16::MAX, |member| member.handle.0)
+            });
         }
         Change::Join { node, .. } => buckets.push(node.clone()),
         Change::Replace { node, by, .. } => {
-            if let Some(bucket) = buckets.iter_mut().find(|one| *one == node) {
+            if let Some(bucket) = buckets.iter_mut().find(|bucket| *bucket == node) {
                 bucket.clone_from(by);
             }
         }
@@ -180,7 +184,7 @@ impl Fold {
         let all_change = self.requorum(ring).is_some();
         let changes = table.slots().filter_map(|slot| {
             let (old, new) = (ring.slots.list(slot), table.list(slot));
-            let same = old.len() == new.len() && new.iter().all(|one| old.contains(one));
+            let same = old.len() == new.len() && new.iter().all(|node| old.contains(node));
             (all_change || !same)
                 .then(|| chain::with_holder_first(ring, slot, List::from_slice(new)))
         });
@@ -205,7 +209,7 @@ impl PreferredOwners {
         let staying = ring
             .members
             .values()
-            .filter(|one| one.state != MemberState::Draining);
+            .filter(|member| member.state != MemberState::Draining);
         let mut nodes: Vec<Node> = staying.map(Node::from).collect();
         by_bucket(&mut nodes, &ring.buckets);
         let inputs = (config.clone(), nodes);
@@ -258,9 +262,9 @@ impl RingState {
             let joins = self
                 .transition
                 .as_ref()
-                .filter(|one| one.joining.contains(node));
+                .filter(|transition| transition.joining.contains(node));
             let strategy = joins
-                .and_then(|one| one.afterwards.strategy)
+                .and_then(|transition| transition.afterwards.strategy)
                 .unwrap_or(strategy);
             let tokens = match known_tokens(member) {
                 Some(tokens) if joins.is_none() => tokens.clone(),

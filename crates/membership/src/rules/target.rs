@@ -19,8 +19,14 @@ pub(crate) struct SetConstraints {
 
 impl SetConstraints {
     pub(crate) fn over(candidates: &[Candidate], rf: u8) -> Self {
-        let weighted = || candidates.iter().filter(|one| one.weight.get() > 0);
-        let zones = ZonesOf::members(weighted().map(|one| (one.handle, one.zone.clone())));
+        let weighted = || {
+            candidates
+                .iter()
+                .filter(|candidate| candidate.weight.get() > 0)
+        };
+        let zones = ZonesOf::members(
+            weighted().map(|candidate| (candidate.handle, candidate.zone.clone())),
+        );
         let rf = usize::from(rf);
         Self {
             length: rf.min(weighted().count()),
@@ -39,7 +45,9 @@ impl SetConstraints {
             let alike = list.len() - self.zones.over(&list);
             list.len() <= self.length && alike <= self.length - self.spread
         };
-        let mut stays = old.iter().filter(|one| self.zones.zone(**one).is_some());
+        let mut stays = old
+            .iter()
+            .filter(|handle| self.zones.zone(**handle).is_some());
         let is_held = stays.clone().next().is_some();
         is_held && !stays.any(fits)
     }

@@ -84,7 +84,9 @@ fn merged(waiting: &BTreeMap<Slot, List>, finished: &BTreeMap<Slot, List>) -> Ve
 
 /// The number of candidates with a nonzero weight.
 pub(crate) fn weighted(candidates: &[Candidate]) -> usize {
-    let weighted = candidates.iter().filter(|one| one.weight.get() > 0);
+    let weighted = candidates
+        .iter()
+        .filter(|candidate| candidate.weight.get() > 0);
     weighted.count()
 }
 
@@ -120,8 +122,8 @@ impl RingState {
         let running = self.transition.as_ref();
         let counts = |member: &&Member| {
             let id = &member.node_id;
-            let joins = running.is_some_and(|one| one.joining.contains(id));
-            let leaves = running.is_some_and(|one| one.draining.contains(id));
+            let joins = running.is_some_and(|transition| transition.joining.contains(id));
+            let leaves = running.is_some_and(|transition| transition.draining.contains(id));
             member.weight.get() > 0 && !joins && (member.state != MemberState::Draining || leaves)
         };
         // Stop early: only a count below w matters, and the leader calls this once per batch.
@@ -138,7 +140,7 @@ impl RingState {
         let draining = self
             .members
             .values()
-            .filter(|one| one.state == MemberState::Draining);
+            .filter(|member| member.state == MemberState::Draining);
         candidates.extend(draining.map(|member| Candidate {
             handle: member.handle,
             zone: member.zone.clone(),
@@ -265,8 +267,9 @@ impl RingState {
         for node in pinned {
             let slots = self.pins.of(node);
             let handle = self.handle(node);
-            let lacks =
-                |slot: &Slot| handle.is_some_and(|one| !self.slots.list(*slot).contains(&one));
+            let lacks = |slot: &Slot| {
+                handle.is_some_and(|handle| !self.slots.list(*slot).contains(&handle))
+            };
             let waiting = slots.slots().filter(lacks).count();
             if waiting > 0 {
                 warnings.push(format!(
@@ -276,7 +279,8 @@ impl RingState {
             }
         }
         let running = self.transition.as_ref();
-        if let Some(QuorumChange { from, to }) = running.and_then(|one| one.requorum) {
+        if let Some(QuorumChange { from, to }) = running.and_then(|transition| transition.requorum)
+        {
             warnings.push(format!(
                 "the running transition changes replication from rf {} w {} r {} to rf {} w {} r {}",
                 from.rf, from.w, from.r, to.rf, to.w, to.r

@@ -14,7 +14,9 @@ pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
     let Some(found_ms) = config.safety_window_ms else {
         return Ok(());
     };
-    config.mode().require(|it| it.safety_window)?;
+    config
+        .mode()
+        .require(|capabilities| capabilities.safety_window)?;
     if !SAFETY_WINDOW_MS.contains(&found_ms) {
         return Err(Rejection::SafetyWindow { found_ms });
     }

@@ -30,7 +30,7 @@ pub(super) fn declare(
     let last = ring
         .roster
         .get(&node)
-        .map_or(Incarnation(0), |one| one.incarnation);
+        .map_or(Incarnation(0), |entry| entry.incarnation);
     let incarnation = last.max(ring.incarnation_floor).next();
     let registration = Registration {
         node: node.clone(),
@@ -64,7 +64,7 @@ pub(super) fn set_address(
     }
     checked_reason(stopped)?;
     check_unused(ring, node, new)?;
-    let mut events = outdate(ring, |one| ring.involves(one, node));
+    let mut events = outdate(ring, |slot_move| ring.involves(slot_move, node));
     events.push(Event::EndpointChanged {
         node: node.clone(),
         endpoint: new.clone(),
@@ -101,7 +101,7 @@ pub(super) fn declare_dead(ring: &RingState, node: &NodeId) -> Vec<Event> {
     if drained(ring, node).is_some() {
         return Vec::new();
     }
-    let mut events = outdate(ring, |one| ring.involves(one, node));
+    let mut events = outdate(ring, |slot_move| ring.involves(slot_move, node));
     events.extend(transition::stop(ring, None));
     events.push(Event::AvailabilityChanged {
         node: node.clone(),

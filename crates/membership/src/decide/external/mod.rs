@@ -75,7 +75,7 @@ pub(super) fn decide(
         | RingCommand::AbortConversion { .. }
         | RingCommand::Repartition { .. }
         | RingCommand::BeginCutover { .. }
-        | RingCommand::AbortRepartition => needs(|it| it.conversions),
+        | RingCommand::AbortRepartition => needs(|capabilities| capabilities.conversions),
         RingCommand::SetBalance { by, .. }
             if ring.may_balance_stores(state)
                 && by.or(ring.balance.settings.by) == Some(Measure::Bytes) =>
@@ -83,9 +83,11 @@ pub(super) fn decide(
             shared()
         }
         RingCommand::Balance { .. } if ring.balances_by_copying() => shared(),
-        RingCommand::SetBalance { .. } | RingCommand::Balance { .. } => needs(|it| it.balancing),
+        RingCommand::SetBalance { .. } | RingCommand::Balance { .. } => {
+            needs(|capabilities| capabilities.balancing)
+        }
         RingCommand::SetLiveness { .. } | RingCommand::AutoRemove { .. } => {
-            needs(|it| it.failure_detection)
+            needs(|capabilities| capabilities.failure_detection)
         }
         RingCommand::Maintain { .. }
             if state.rules().extends_external_rings && ring.config.replication.rf > 1 =>
@@ -93,13 +95,13 @@ pub(super) fn decide(
             shared()
         }
         RingCommand::Maintain { .. } | RingCommand::Restart { .. } => {
-            needs(|it| it.single_maintenance)
+            needs(|capabilities| capabilities.single_maintenance)
         }
         RingCommand::Rebuild { .. }
         | RingCommand::CancelRebuild { .. }
-        | RingCommand::FinishRebuild { .. } => needs(|it| it.rebuilds),
+        | RingCommand::FinishRebuild { .. } => needs(|capabilities| capabilities.rebuilds),
         RingCommand::Requested { .. } | RingCommand::SetSelfService { .. } => {
-            needs(|it| it.self_service)
+            needs(|capabilities| capabilities.self_service)
         }
         RingCommand::Register(_)
         | RingCommand::SetEndpoint { .. }
@@ -231,7 +233,10 @@ fn extend(state: &State, ring: &RingState, mut decision: Decision) -> Decision {
             Event::Founded { members, .. } => {
                 added.push(ExternalEvent::Bootstrapped.into());
                 if state.rules().extends_external_rings && ring.config.strategy.is_slots() {
-                    let nodes = members.iter().filter(|one| one.weight.get() > 0).count();
+                    let nodes = members
+                        .iter()
+                        .filter(|member| member.weight.get() > 0)
+                        .count();
                     decision.notes.extend(too_few_slots(&ring.config, nodes));
                 }
             }
@@ -250,7 +255,7 @@ fn extend(state: &State, ring: &RingState, mut decision: Decision) -> Decision {
                 requorum, target, ..
             } => {
                 *requorum = None;
-                target.retain(|one| one.to.as_slice() != ring.slots.list(one.slot));
+                target.retain(|change| change.to.as_slice() != ring.slots.list(change.slot));
             }
             Event::ChangeAccepted { change, .. } => {
                 if let Some((node, _)) = change.forced_removal() {
@@ -278,7 +283,7 @@ fn outdate(ring: &RingState, is_affected: impl Fn(&Move) -> bool) -> Vec<Event> 
         .external
         .moves
         .iter()
-        .filter(|(_, one)| is_affected(one));
+        .filter(|(_, slot_move)| is_affected(slot_move));
     moves
         .map(|(id, _)| ExternalEvent::Outdated(*id).into())
         .collect()

@@ -60,7 +60,7 @@ pub(super) fn report(
         };
         owners.push((slot, owner));
     }
-    let mut events = outdate(ring, |one| one.overlaps(&contested));
+    let mut events = outdate(ring, |slot_move| slot_move.overlaps(&contested));
     if is_ordered {
         events.push(ExternalEvent::Elected(elected, slots.to_vec()).into());
     }
@@ -95,11 +95,16 @@ pub(super) fn open_handover(
     let busy = ring.external.busy_slots();
     let is_free_follower = |slot: &Slot| {
         slot.index() < ring.slots.slot_count()
-            && ring.slots.list(*slot).iter().skip(1).any(|it| *it == owner)
+            && ring
+                .slots
+                .list(*slot)
+                .iter()
+                .skip(1)
+                .any(|handle| *handle == owner)
             && !busy.contains(slot)
     };
     let fits = (1..=MAX_MOVE_SLOTS).contains(&slots.len())
-        && slots.is_sorted_by(|one, next| one < next)
+        && slots.is_sorted_by(|slot, next| slot < next)
         && slots.iter().all(is_free_follower)
         && !ring.is_away(owner)
         && ring.external.handovers().count() < MAX_HANDOVERS;
@@ -122,17 +127,18 @@ pub(super) fn redirect(
     ring: &RingState,
     id: MoveId,
 ) -> Result<Vec<Event>, Rejection> {
-    let one = ring.external.moves.get(&id).ok_or(Rejection::StaleTarget)?;
-    if let Some(heir) = abandoned_heir(ring, one).filter(|_| state.rules().passes_over_heirs) {
-        let failed = ExternalEvent::HeirFailed(heir, one.slots.clone());
+    let slot_move = ring.external.moves.get(&id).ok_or(Rejection::StaleTarget)?;
+    if let Some(heir) = abandoned_heir(ring, slot_move).filter(|_| state.rules().passes_over_heirs)
+    {
+        let failed = ExternalEvent::HeirFailed(heir, slot_move.slots.clone());
         return Ok(vec![ExternalEvent::Outdated(id).into(), failed.into()]);
     }
-    if !is_misdirected(ring, one) {
-        return super::maintenance::unblock(state, ring, id, one);
+    if !is_misdirected(ring, slot_move) {
+        return super::maintenance::unblock(state, ring, id, slot_move);
     }
     let mut events = vec![ExternalEvent::Outdated(id).into()];
-    if one.task == Task::Activate {
-        let owners = one
+    if slot_move.task == Task::Activate {
+        let owners = slot_move
             .slots
             .iter()
             .map(|&slot| (slot, successor(ring, slot, None)));

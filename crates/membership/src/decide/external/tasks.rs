@@ -30,7 +30,7 @@ pub(super) fn claim(
     if !LEASE_MS.contains(&lease_ms) {
         return Err(invalid("the lease must be from 10 seconds to 7 days"));
     }
-    let one = ring
+    let slot_move = ring
         .external
         .moves
         .get(&id)
@@ -40,10 +40,10 @@ pub(super) fn claim(
     if let Some((other, _)) = ring.external.claimed(|claim| claim.key == key) {
         return unavailable(format!("this request has already claimed move {other}"));
     }
-    if one.task != task {
-        return unavailable(format!("its task is now {}", one.task));
+    if slot_move.task != task {
+        return unavailable(format!("its task is now {}", slot_move.task));
     }
-    if let Some(wait) = Gate::new(state, ring).wait(id, one) {
+    if let Some(wait) = Gate::new(state, ring).wait(id, slot_move) {
         return unavailable(wait.to_string());
     }
     let claim = Claim {
@@ -54,7 +54,7 @@ pub(super) fn claim(
     };
     let mut events = vec![ExternalEvent::Claimed(id, claim).into()];
     match task {
-        _ if one.is_handover => {}
+        _ if slot_move.is_handover => {}
         Task::Copy => events.extend(reach(ring, Step::Copying)),
         Task::CatchUp => events.extend(reach(ring, Step::CatchingUp)),
         _ => {}
@@ -69,7 +69,7 @@ pub(super) fn finish(
     result: &TaskResult,
 ) -> Result<Vec<Event>, Rejection> {
     let claimed = ring.external.claimed(|claim| claim.token == token);
-    let (id, one) = claimed.ok_or(Rejection::StaleToken { token })?;
+    let (id, slot_move) = claimed.ok_or(Rejection::StaleToken { token })?;
     let failed = |error, copy_again| {
         let failed = ExternalEvent::Failed {
             id,
@@ -77,8 +77,8 @@ pub(super) fn finish(
             copy_again,
         };
         let mut events = vec![failed.into()];
-        if one.task == Task::CatchUp && one.failure.is_some() {
-            events.extend(change_heirs(state, ring, id, one));
+        if slot_move.task == Task::CatchUp && slot_move.failure.is_some() {
+            events.extend(change_heirs(state, ring, id, slot_move));
         }
         Ok(events)
     };
@@ -90,16 +90,19 @@ pub(super) fn finish(
         }
         TaskResult::Expired => return failed(None, false),
         TaskResult::Failed { error, copy_again } => {
-            return failed(Some(error.clone()), *copy_again && one.target.is_some());
+            return failed(
+                Some(error.clone()),
+                *copy_again && slot_move.target.is_some(),
+            );
         }
         TaskResult::Done { cursor } => cursor.clone(),
     };
     let mut events = vec![ExternalEvent::Done(id, cursor).into()];
-    match (one.task, &one.claim, &one.source) {
+    match (slot_move.task, &slot_move.claim, &slot_move.source) {
         (Task::Copy, ..) => events.extend(reach(ring, Step::CatchingUp)),
         // Only now is no slot fenced for the former heir.
-        (Task::Unfence, ..) if one.keeps_failing() => {
-            events.extend(change_heirs(state, ring, id, one));
+        (Task::Unfence, ..) if slot_move.keeps_failing() => {
+            events.extend(change_heirs(state, ring, id, slot_move));
         }
         // The slots are unavailable until the activation, so it does not wait for another commit.
         (Task::Fence, Some(fence), _) => {
@@ -112,9 +115,11 @@ pub(super) fn finish(
             events.push(ExternalEvent::Claimed(id, claim).into());
         }
         // The activation has overruled any earlier election whose report is still on its way.
-        (Task::Activate, ..) if state.rules().orders_elections && !one.is_first_activation() => {
+        (Task::Activate, ..)
+            if state.rules().orders_elections && !slot_move.is_first_activation() =>
+        {
             let is_replicated = ring.config.replication.rf > 1;
-            events.extend(is_replicated.then(|| super::owners::confirm(ring, &one.slots)));
+            events.extend(is_replicated.then(|| super::owners::confirm(ring, &slot_move.slots)));
         }
         (Task::Delete, _, Some(node))
             if drained(ring, node).is_some() && ring.external.deletions(node).eq([id]) =>

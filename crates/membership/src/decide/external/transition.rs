@@ -25,25 +25,27 @@ pub(super) fn open(
         .map(swap)
         .collect::<Option<_>>()
         .unwrap_or_default();
-    let pair = swaps.first().map(|one| (one.outgoing, one.incoming));
+    let pair = swaps.first().map(|swap| (swap.outgoing, swap.incoming));
     let (outgoing, incoming) = pair.ok_or(Rejection::StaleTarget)?;
     let external = &ring.external;
     let fits = external.stopping.is_none()
         && external.in_transition().count() < external.max_running_moves()
-        && !external.running().any(|(_, one)| one.overlaps(slots))
+        && !external
+            .running()
+            .any(|(_, slot_move)| slot_move.overlaps(slots))
         && slots.len() <= MAX_MOVE_SLOTS
-        && slots.is_sorted_by(|one, next| one < next)
+        && slots.is_sorted_by(|slot, next| slot < next)
         && swaps
             .iter()
-            .all(|one| (one.outgoing, one.incoming) == (outgoing, incoming));
+            .all(|swap| (swap.outgoing, swap.incoming) == (outgoing, incoming));
     if !fits {
         return Err(Rejection::StaleTarget);
     }
     let task = incoming.map_or(Task::CatchUp, |_| Task::Copy);
     let opened = Move {
-        source: outgoing.and_then(|one| ring.node_of(one)),
-        target: incoming.and_then(|one| ring.node_of(one)),
-        other_sets: swaps.into_iter().map(|one| one.new).collect(),
+        source: outgoing.and_then(|handle| ring.node_of(handle)),
+        target: incoming.and_then(|handle| ring.node_of(handle)),
+        other_sets: swaps.into_iter().map(|swap| swap.new).collect(),
         ..Move::new(Origin::Transition, task, slots.to_vec())
     };
     Ok(vec![ExternalEvent::Opened(Box::new(opened)).into()])
@@ -78,9 +80,9 @@ pub(super) fn detour(
     if ring.external.stopping.is_some() || !goals.iter().all(is_valid) {
         return Err(Rejection::StaleTarget);
     }
-    let slots: Vec<_> = goals.iter().map(|one| one.slot).collect();
-    let mut events = outdate(ring, |one| {
-        one.task.precedes_switch() && !one.is_handover && one.overlaps(&slots)
+    let slots: Vec<_> = goals.iter().map(|goal| goal.slot).collect();
+    let mut events = outdate(ring, |slot_move| {
+        slot_move.task.precedes_switch() && !slot_move.is_handover && slot_move.overlaps(&slots)
     });
     events.push(ExternalEvent::Detoured(goals.to_vec()).into());
     Ok(events)
@@ -113,7 +115,9 @@ pub(super) fn end(ring: &RingState, id: TransitionId) -> Result<Vec<Event>, Reje
 
 /// Cancels the unswitched moves of the running transition, if there is one.
 pub(super) fn stop(ring: &RingState, aborted: Option<ChangeId>) -> Vec<Event> {
-    let mut events = outdate(ring, |one| one.task.precedes_switch() && !one.is_handover);
+    let mut events = outdate(ring, |slot_move| {
+        slot_move.task.precedes_switch() && !slot_move.is_handover
+    });
     events.extend(
         ring.transition
             .as_ref()
@@ -128,7 +132,11 @@ pub(crate) fn abort(ring: &RingState, id: ChangeId) -> Result<Decision, Rejectio
         return decide::abort::decide(ring, id);
     }
     let mut notes = Vec::new();
-    if ring.external.in_transition().any(|one| one.is_started) {
+    if ring
+        .external
+        .in_transition()
+        .any(|slot_move| slot_move.is_started)
+    {
         notes.push("the abort completes when a mover has ended the running moves".to_owned());
     }
     if let count @ 1.. = ring.external.switched {

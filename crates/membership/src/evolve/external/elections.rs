@@ -28,13 +28,13 @@ impl RingState {
             }
         }
         // An activation names the store's owner as the old one, which has the newest data.
-        for one in self
+        for slot_move in self
             .external
             .moves
             .values_mut()
-            .filter(|one| one.task == Task::Activate)
+            .filter(|slot_move| slot_move.task == Task::Activate)
         {
-            for (slot, old) in one.slots.iter().zip(&mut one.other_sets) {
+            for (slot, old) in slot_move.slots.iter().zip(&mut slot_move.other_sets) {
                 if old.contains(&owner) && slots.contains(slot) {
                     *old = with_owner(old, owner);
                 }
@@ -48,7 +48,7 @@ impl RingState {
         };
         let (token, limit) = (self.newest_token(), usize::from(self.slots.rf()));
         let deposed = self.external.deposed.entry(slot).or_default();
-        deposed.retain(|one| one.node != node && one.node != by);
+        deposed.retain(|earlier| earlier.node != node && earlier.node != by);
         if deposed.len() > limit {
             deposed.remove(0);
         }

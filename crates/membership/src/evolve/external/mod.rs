@@ -21,8 +21,8 @@ impl RingState {
     pub(super) fn evolve_external(&mut self, event: &ExternalEvent, now_ms: u64, wall_ms: u64) {
         match event {
             ExternalEvent::Bootstrapped => self.activate_members(|_| Origin::Bootstrap, wall_ms),
-            ExternalEvent::Opened(one) => {
-                self.add_move(one.as_ref().clone(), wall_ms);
+            ExternalEvent::Opened(slot_move) => {
+                self.add_move(slot_move.as_ref().clone(), wall_ms);
             }
             ExternalEvent::Claimed(id, claim) => self.claim(*id, claim, wall_ms),
             ExternalEvent::Done(id, cursor) => self.complete(*id, cursor.as_ref(), now_ms, wall_ms),
@@ -38,8 +38,10 @@ impl RingState {
             ExternalEvent::HeirsChanged(id, sets) => self.change_heirs(*id, sets),
             ExternalEvent::Resumed => {
                 let moves = self.external.moves.values_mut();
-                for one in moves.filter(|one| one.task == Task::Fence && one.claim.is_none()) {
-                    one.enter(Task::CatchUp, wall_ms);
+                for slot_move in moves
+                    .filter(|slot_move| slot_move.task == Task::Fence && slot_move.claim.is_none())
+                {
+                    slot_move.enter(Task::CatchUp, wall_ms);
                 }
             }
             ExternalEvent::Waived(node) => self.waive(node),

@@ -19,12 +19,16 @@ impl Move {
 }
 
 impl RingState {
-    pub(crate) fn add_move(&mut self, one: Move, since_ms: u64) -> MoveId {
+    pub(crate) fn add_move(&mut self, slot_move: Move, since_ms: u64) -> MoveId {
         let external = &mut self.external;
         external.last_move.0 += 1;
-        external
-            .moves
-            .insert(external.last_move, Move { since_ms, ..one });
+        external.moves.insert(
+            external.last_move,
+            Move {
+                since_ms,
+                ..slot_move
+            },
+        );
         external.last_move
     }
 
@@ -48,8 +52,12 @@ impl RingState {
 
     /// Starts the grace period of the copy that a move will delete.
     pub(crate) fn retain_source(&mut self, id: MoveId, now_ms: u64) {
-        let one = &self.external.moves[&id];
-        if let Some(member) = one.source.as_ref().and_then(|node| self.members.get(node)) {
+        let slot_move = &self.external.moves[&id];
+        if let Some(member) = slot_move
+            .source
+            .as_ref()
+            .and_then(|node| self.members.get(node))
+        {
             self.retained.push(RetainedCopies {
                 node: member.node_id.clone(),
                 incarnation: member.incarnation,
@@ -57,7 +65,7 @@ impl RingState {
                 since_ms: now_ms,
                 since_epoch: self.epoch,
                 discarded: false,
-                kept: one.slots.iter().copied().collect(),
+                kept: slot_move.slots.iter().copied().collect(),
                 permitted: BTreeSet::new(),
             });
         }
@@ -65,21 +73,21 @@ impl RingState {
 
     pub(super) fn claim(&mut self, id: MoveId, claim: &Claim, wall_ms: u64) {
         self.external.counter = claim.token.counter;
-        let Some(one) = self.external.moves.get_mut(&id) else {
+        let Some(slot_move) = self.external.moves.get_mut(&id) else {
             return;
         };
-        (one.claim, one.is_started) = (Some(claim.clone()), true);
-        match (one.task, one.target.clone()) {
-            (Task::Fence, _) => one.fenced_since_ms = Some(wall_ms),
+        (slot_move.claim, slot_move.is_started) = (Some(claim.clone()), true);
+        match (slot_move.task, slot_move.target.clone()) {
+            (Task::Fence, _) => slot_move.fenced_since_ms = Some(wall_ms),
             (Task::Copy, Some(target)) => {
-                let slots = one.slots.clone();
+                let slots = slot_move.slots.clone();
                 self.drop_deletions(&target, &slots);
             }
             (Task::Delete, _) => {
                 for copies in self
                     .retained
                     .iter_mut()
-                    .filter(|it| it.session == id.session())
+                    .filter(|copies| copies.session == id.session())
                 {
                     copies.permitted.append(&mut copies.kept);
                 }
@@ -91,20 +99,24 @@ impl RingState {
     /// A store keeps a slot's live and retained rows in one place, so a slot that returns must not be deleted.
     fn drop_deletions(&mut self, node: &NodeId, slots: &[Slot]) {
         let stays = |slot: &Slot| !slots.contains(slot);
-        self.external.moves.retain(|_, one| {
-            if !one.deletes_from(node) || !one.overlaps(slots) {
+        self.external.moves.retain(|_, slot_move| {
+            if !slot_move.deletes_from(node) || !slot_move.overlaps(slots) {
                 return true;
             }
-            one.claim = None;
-            one.slots.retain(stays);
-            !one.slots.is_empty()
+            slot_move.claim = None;
+            slot_move.slots.retain(stays);
+            !slot_move.slots.is_empty()
         });
-        for copies in self.retained.iter_mut().filter(|it| it.node == *node) {
+        for copies in self
+            .retained
+            .iter_mut()
+            .filter(|copies| copies.node == *node)
+        {
             copies.kept.retain(stays);
             copies.permitted.retain(stays);
         }
         self.retained
-            .retain(|it| !it.kept.is_empty() || !it.permitted.is_empty());
+            .retain(|copies| !copies.kept.is_empty() || !copies.permitted.is_empty());
     }
 
     pub(super) fn complete(
@@ -114,48 +126,53 @@ impl RingState {
         now_ms: u64,
         wall_ms: u64,
     ) {
-        let Some(mut one) = self.external.moves.remove(&id) else {
+        let Some(mut slot_move) = self.external.moves.remove(&id) else {
             return;
         };
-        let done = one.task;
+        let done = slot_move.task;
         if let Some(cursor) = cursor {
-            one.cursor.clone_from(cursor);
+            slot_move.cursor.clone_from(cursor);
         }
-        one.failure
+        slot_move
+            .failure
             .take_if(|failure| failure.task == done || done == Task::Fence);
         if done.restores_service() {
-            one.fenced_since_ms = None;
+            slot_move.fenced_since_ms = None;
         }
         let next = match done {
-            Task::Unfence if one.copies_again => Task::Copy,
+            Task::Unfence if slot_move.copies_again => Task::Copy,
             Task::Copy | Task::Unfence => Task::CatchUp,
             Task::CatchUp => Task::Fence,
             Task::Fence => Task::Activate,
             Task::Activate | Task::Cancel => Task::Delete,
-            Task::Delete => return self.retained.retain(|it| it.session != id.session()),
-        };
-        one.enter(next, wall_ms);
-        if next == Task::Delete {
-            let target = one.target.take();
-            if done == Task::Cancel {
-                one.source = target;
+            Task::Delete => {
+                return self
+                    .retained
+                    .retain(|copies| copies.session != id.session());
             }
-            if one.source.is_none() {
+        };
+        slot_move.enter(next, wall_ms);
+        if next == Task::Delete {
+            let target = slot_move.target.take();
+            if done == Task::Cancel {
+                slot_move.source = target;
+            }
+            if slot_move.source.is_none() {
                 return;
             }
-            one.other_sets.clear();
+            slot_move.other_sets.clear();
         }
-        self.external.moves.insert(id, one);
+        self.external.moves.insert(id, slot_move);
         if done == Task::Activate {
             self.retain_source(id, now_ms);
         }
     }
 
     pub(super) fn switch(&mut self, id: MoveId) {
-        let Some(mut one) = self.external.moves.remove(&id) else {
+        let Some(mut slot_move) = self.external.moves.remove(&id) else {
             return;
         };
-        for (slot, set) in one.slots.iter().zip(&mut one.other_sets) {
+        for (slot, set) in slot_move.slots.iter().zip(&mut slot_move.other_sets) {
             let new = std::mem::replace(set, List::from_slice(self.slots.list(*slot)));
             if self.cache_round().is_some() {
                 self.credit_round(*slot, new[0]);
@@ -164,14 +181,14 @@ impl RingState {
         }
         // A member that was declared dead may still await its first activation, and its removal may be aborted.
         for other in self.external.moves.values_mut() {
-            if other.is_first_activation() && other.target == one.source {
-                other.slots.retain(|slot| !one.slots.contains(slot));
+            if other.is_first_activation() && other.target == slot_move.source {
+                other.slots.retain(|slot| !slot_move.slots.contains(slot));
             }
         }
-        if !one.is_handover {
-            self.external.switched += one.slots.len() as u32;
+        if !slot_move.is_handover {
+            self.external.switched += slot_move.slots.len() as u32;
         }
-        self.external.moves.insert(id, one);
+        self.external.moves.insert(id, slot_move);
     }
 
     pub(super) fn fail(
@@ -181,37 +198,37 @@ impl RingState {
         copy_again: bool,
         wall_ms: u64,
     ) {
-        let Some(one) = self.external.moves.get_mut(&id) else {
+        let Some(slot_move) = self.external.moves.get_mut(&id) else {
             return;
         };
-        let count = one
+        let count = slot_move
             .failure
             .as_ref()
             .map_or(1, |last| last.count.saturating_add(1));
-        one.failure = Some(Failure {
-            task: one.task,
+        slot_move.failure = Some(Failure {
+            task: slot_move.task,
             count,
             error,
         });
-        one.claim = None;
-        match one.task {
+        slot_move.claim = None;
+        match slot_move.task {
             Task::Fence => {
-                one.copies_again = copy_again;
-                one.enter(Task::Unfence, wall_ms);
+                slot_move.copies_again = copy_again;
+                slot_move.enter(Task::Unfence, wall_ms);
             }
-            Task::CatchUp if copy_again => one.enter(Task::Copy, wall_ms),
+            Task::CatchUp if copy_again => slot_move.enter(Task::Copy, wall_ms),
             _ => {}
         }
     }
 
     pub(super) fn outdate(&mut self, id: MoveId, wall_ms: u64) {
-        let Some(one) = self.external.moves.get_mut(&id) else {
+        let Some(slot_move) = self.external.moves.get_mut(&id) else {
             return;
         };
-        (one.claim, one.failure) = (None, None);
-        if one.task.precedes_switch() {
-            one.enter(Task::Cancel, wall_ms);
-            if !one.is_started {
+        (slot_move.claim, slot_move.failure) = (None, None);
+        if slot_move.task.precedes_switch() {
+            slot_move.enter(Task::Cancel, wall_ms);
+            if !slot_move.is_started {
                 self.external.moves.remove(&id);
             }
         }
@@ -251,9 +268,11 @@ impl RingState {
     }
 
     pub(super) fn waive(&mut self, node: &NodeId) {
-        let activates = |one: &Move| one.is_first_activation() && one.target.as_ref() == Some(node);
+        let activates = |slot_move: &Move| {
+            slot_move.is_first_activation() && slot_move.target.as_ref() == Some(node)
+        };
         self.external
             .moves
-            .retain(|_, one| !one.deletes_from(node) && !activates(one));
+            .retain(|_, slot_move| !slot_move.deletes_from(node) && !activates(slot_move));
     }
 }

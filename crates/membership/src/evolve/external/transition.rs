@@ -11,7 +11,10 @@ use crate::{
 
 impl RingState {
     pub(super) fn settle_external(&mut self, now_ms: u64) {
-        let leavers = self.transition.iter().flat_map(|one| &one.draining);
+        let leavers = self
+            .transition
+            .iter()
+            .flat_map(|transition| &transition.draining);
         let is_gone = |node: &&NodeId| {
             self.is_force_removed(node) || self.external.deletions(node).next().is_none()
         };
@@ -34,17 +37,20 @@ impl RingState {
                 true => transition.target.remove(slot),
                 false => transition.target.insert(*slot, to.clone()),
             };
-            self.external.detoured |= planned.is_some_and(|it| !has_same_members(&it, to));
+            self.external.detoured |= planned.is_some_and(|set| !has_same_members(&set, to));
         }
     }
 
     /// Switched slots stay where they are. The changes that were not aborted continue in the next transition.
     pub(super) fn stop_external(&mut self) {
         let aborted = self.external.stopping.clone().unwrap_or_default();
-        let joiners = self.transition.iter().flat_map(|one| one.joining.clone());
+        let joiners = self
+            .transition
+            .iter()
+            .flat_map(|transition| transition.joining.clone());
         let holds = |node: &NodeId| {
             self.handle(node)
-                .is_some_and(|it| self.held_by(it).next().is_some())
+                .is_some_and(|handle| self.held_by(handle).next().is_some())
         };
         let (joined, empty): (BTreeSet<NodeId>, BTreeSet<NodeId>) = joiners.partition(holds);
         for node in &joined {
@@ -54,7 +60,7 @@ impl RingState {
         }
         let running = self
             .open_changes()
-            .filter(|(_, one)| one.phase != ChangePhase::Queued);
+            .filter(|(_, record)| record.phase != ChangePhase::Queued);
         let first_new = self.next_change;
         for id in running.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.stop_change(id, aborted.contains(&id), &joined);
@@ -85,7 +91,7 @@ impl RingState {
         let mut record = self.changes[&id].clone();
         let joiner = record.change.joiner().cloned();
         let has_joined =
-            record.is_chained() || joiner.as_ref().is_some_and(|it| joined.contains(it));
+            record.is_chained() || joiner.as_ref().is_some_and(|node| joined.contains(node));
         match (joiner, record.change.clone()) {
             (Some(node), _) if self.is_force_removed(&node) => {
                 record.phase = ChangePhase::Refused(Rejection::TakenForDead { node });

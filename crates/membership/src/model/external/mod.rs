@@ -125,27 +125,33 @@ impl External {
 
     /// The running moves that belong to the transition.
     pub fn in_transition(&self) -> impl Iterator<Item = &Move> {
-        let running = self.running().map(|(_, one)| one);
-        running.filter(|one| !one.is_handover)
+        let running = self.running().map(|(_, slot_move)| slot_move);
+        running.filter(|slot_move| !slot_move.is_handover)
     }
 
     /// The running moves that belong to no transition.
     pub fn handovers(&self) -> impl Iterator<Item = &Move> {
-        let running = self.running().map(|(_, one)| one);
-        running.filter(|one| one.is_handover)
+        let running = self.running().map(|(_, slot_move)| slot_move);
+        running.filter(|slot_move| slot_move.is_handover)
     }
 
     /// The slots of the running moves.
     pub(crate) fn busy_slots(&self) -> BTreeSet<Slot> {
-        let slots = self.running().flat_map(|(_, one)| &one.slots);
+        let slots = self.running().flat_map(|(_, slot_move)| &slot_move.slots);
         slots.copied().collect()
     }
 
     /// The replica set that a slot had before its switch, while it waits for its activation.
     #[must_use]
     pub fn unactivated_set(&self, slot: Slot) -> Option<&List> {
-        let mut switched = self.running().filter(|(_, one)| one.task == Task::Activate);
-        switched.find_map(|(_, one)| one.other_sets.get(one.slots.binary_search(&slot).ok()?))
+        let mut switched = self
+            .running()
+            .filter(|(_, slot_move)| slot_move.task == Task::Activate);
+        switched.find_map(|(_, slot_move)| {
+            slot_move
+                .other_sets
+                .get(slot_move.slots.binary_search(&slot).ok()?)
+        })
     }
 
     /// The moves that change a replica set or an owner, and are neither activated nor canceled yet.
@@ -158,12 +164,15 @@ impl External {
     /// The move whose current claim satisfies `is_wanted`.
     pub fn claimed(&self, is_wanted: impl Fn(&Claim) -> bool) -> Option<(MoveId, &Move)> {
         let mut moves = self.moves.active().map(|(id, active)| (*id, active));
-        moves.find(|(_, one)| one.claim.as_ref().is_some_and(&is_wanted))
+        moves.find(|(_, slot_move)| slot_move.claim.as_ref().is_some_and(&is_wanted))
     }
 
     /// The moves that have yet to delete a copy from `node`.
     pub fn deletions<'a>(&'a self, node: &'a NodeId) -> impl Iterator<Item = MoveId> + 'a {
-        let moves = self.moves.iter().filter(|(_, one)| one.deletes_from(node));
+        let moves = self
+            .moves
+            .iter()
+            .filter(|(_, slot_move)| slot_move.deletes_from(node));
         moves.map(|(id, _)| *id)
     }
 }

@@ -43,7 +43,9 @@ impl Rejection {
         match self {
             Self::MayLose { slots, .. }
             | Self::NoSurvivor { slots, .. }
-            | Self::Survivors { nobody: slots, .. } => Some(slots).filter(|it| !it.is_empty()),
+            | Self::Survivors { nobody: slots, .. } => {
+                Some(slots).filter(|slots| !slots.is_empty())
+            }
             _ => None,
         }
     }

@@ -44,8 +44,11 @@ impl RingState {
         match running.and_then(|transition| transition.requorum) {
             Some(QuorumChange { from, to }) => Quorums { old: from, new: to },
             None => {
-                let one = self.replication();
-                Quorums { old: one, new: one }
+                let replication = self.replication();
+                Quorums {
+                    old: replication,
+                    new: replication,
+                }
             }
         }
     }
@@ -113,8 +116,8 @@ impl RingState {
     pub(crate) fn is_intact(&self, handle: Handle) -> bool {
         let registered = self
             .by_handle(handle)
-            .and_then(|one| self.registered(&one.node_id));
-        self.is_up(handle) && registered.is_none_or(|one| !one.rebuilding)
+            .and_then(|member| self.registered(&member.node_id));
+        self.is_up(handle) && registered.is_none_or(|registration| !registration.rebuilding)
     }
 
     /// Whether `node` is a member that is marked down.
@@ -125,18 +128,25 @@ impl RingState {
 
     /// The running transition if it has this ID, or [`Rejection::NoTransition`].
     pub(crate) fn running(&self, id: TransitionId) -> Result<&TransitionState, Rejection> {
-        let running = self.transition.as_ref().filter(|one| one.id == id);
+        let running = self
+            .transition
+            .as_ref()
+            .filter(|transition| transition.id == id);
         running.ok_or(Rejection::NoTransition { transition: id })
     }
 
     /// The running transition, if it is at `step`.
     pub(crate) fn transition_at(&self, step: Step) -> Option<&TransitionState> {
-        self.transition.as_ref().filter(|one| one.step == step)
+        self.transition
+            .as_ref()
+            .filter(|transition| transition.step == step)
     }
 
     /// The queued and running changes, in order of acceptance.
     pub(crate) fn open_changes(&self) -> impl Iterator<Item = (&ChangeId, &ChangeRecord)> {
-        self.changes.iter().filter(|(_, one)| !one.phase.ended())
+        self.changes
+            .iter()
+            .filter(|(_, record)| !record.phase.ended())
     }
 
     /// The handles of the members that queued or running changes declare dead.
@@ -202,6 +212,6 @@ impl RingState {
     #[must_use]
     pub fn keeps_on_restart(&self, node: &NodeId) -> bool {
         self.registered(node)
-            .is_some_and(|one| one.keeps_on_restart)
+            .is_some_and(|registration| registration.keeps_on_restart)
     }
 }

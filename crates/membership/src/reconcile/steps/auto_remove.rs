@@ -121,7 +121,7 @@ pub(crate) fn overdue<'a>(
     // A cache's joiner has served nothing yet, and its transition starts again without it.
     let is_joining = |member: &&Member| {
         let mut running = ring.transition.iter().filter(|_| reports.recovers_cache);
-        running.any(|one| one.joining.contains(&member.node_id))
+        running.any(|transition| transition.joining.contains(&member.node_id))
     };
     let missed = missed.filter(|member| !is_joining(member));
     // An unreachable member that still sends heartbeats is not dead.
@@ -150,7 +150,7 @@ pub(crate) fn overdue<'a>(
 pub(crate) fn counted<'a>(state: &State, ring: &'a RingState) -> Vec<&'a AutoRemoval> {
     let removals = ring.completed_auto_removals();
     removals
-        .filter(|one| one.left_ms(state.ring_time_ms) > 0)
+        .filter(|removal| removal.left_ms(state.ring_time_ms) > 0)
         .collect()
 }
 

@@ -82,11 +82,11 @@ pub(super) fn moves_of(ring: &RingState, plan: &Plan) -> Moves {
         })
         .collect();
     let mut by_pair: BTreeMap<(Handle, Handle), Vec<Slot>> = BTreeMap::new();
-    for one in &plan.moves {
+    for planned in &plan.moves {
         by_pair
-            .entry((one.from, one.to))
+            .entry((planned.from, planned.to))
             .or_default()
-            .push(one.slot);
+            .push(planned.slot);
     }
     let transfers = by_pair.into_iter().filter_map(|((from, to), slots)| {
         Some(Transfer {
@@ -134,24 +134,24 @@ pub(super) fn give_way(ring: &RingState, reports: &Reports, now_ms: u64) -> Opti
     let transition = ring
         .transition
         .as_ref()
-        .filter(|one| one.balances && ring.capabilities().switches_by_batch)?;
+        .filter(|transition| transition.balances && ring.capabilities().switches_by_batch)?;
     let must_wait = reports
         .wait(ring, now_ms)
         .is_some_and(|wait| wait != Wait::Paused);
     let loses_receiver = || {
         let members = ring.members.values();
         let mut away =
-            members.filter(|one| !reports.health(ring, one).allows(Purpose::ReceivingSlots));
-        away.any(|one| transition.lists(one.handle))
+            members.filter(|member| !reports.health(ring, member).allows(Purpose::ReceivingSlots));
+        away.any(|member| transition.lists(member.handle))
     };
     let needs_faulty_member = || {
         let mut faulty = ring
             .members
             .values()
-            .filter(|one| reports.is_set_aside(&one.node_id));
+            .filter(|member| reports.is_set_aside(&member.node_id));
         let slots = transition.target.keys();
         let gives = |handle| slots.clone().any(|slot| ring.slots.list(*slot) == [handle]);
-        faulty.any(|one| transition.lists(one.handle) || gives(one.handle))
+        faulty.any(|member| transition.lists(member.handle) || gives(member.handle))
     };
     let is_stuck = reports.pace.failures() >= MAX_FAILED_BATCHES || needs_faulty_member();
     (!ring.balances_load() || must_wait || is_stuck || loses_receiver()).then_some(
@@ -176,10 +176,13 @@ pub(super) fn forced_handovers(ring: &RingState, reports: &Reports) -> Vec<(Slot
         let list = ring.slots.list(slot);
         let Some(owner) = list.first() else { continue };
         let pinned = ring.pins.owner(slot).and_then(|node| ring.handle(node));
-        match pinned.filter(|one| takers.contains(one) && list.contains(one)) {
+        match pinned.filter(|handle| takers.contains(handle) && list.contains(handle)) {
             Some(pinned) if pinned != *owner => handovers.push((slot, pinned)),
             None if !takers.contains(owner) => {
-                let others = list.iter().copied().filter(|one| takers.contains(one));
+                let others = list
+                    .iter()
+                    .copied()
+                    .filter(|handle| takers.contains(handle));
                 orphans.push((slot, others.collect()));
             }
             Some(_) | None => {}
@@ -201,8 +204,11 @@ pub(crate) fn spread(
     }
     let gaps = RingGaps::new(ring, reports);
     for (slot, candidates) in &mut slots {
-        let least = candidates.iter().map(|one| gaps.worst(*one, *slot)).min();
-        candidates.retain(|one| Some(gaps.worst(*one, *slot)) == least);
+        let least = candidates
+            .iter()
+            .map(|handle| gaps.worst(*handle, *slot))
+            .min();
+        candidates.retain(|handle| Some(gaps.worst(*handle, *slot)) == least);
     }
     with_view(
         ring,

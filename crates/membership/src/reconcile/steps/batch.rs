@@ -55,7 +55,11 @@ pub(super) fn round(
     now_ms: u64,
 ) -> Vec<HandOver> {
     let fleet = Fleet::of(ring, reports, now_ms);
-    let is_trusted = |handle, slot| fleet.get(handle).is_none_or(|one| one.is_trusted(slot));
+    let is_trusted = |handle, slot| {
+        fleet
+            .get(handle)
+            .is_none_or(|replica| replica.is_trusted(slot))
+    };
     let mut by_pair: BTreeMap<(Handle, Handle), Vec<Slot>> = BTreeMap::new();
     for (slot, successor) in handovers {
         if let Some(owner) = ring.slots.list(slot).first()
@@ -77,12 +81,14 @@ pub(super) fn round(
         // An owner that is down does not seal, even if it is connected: its slots fail over.
         let owner = fleet
             .get(*owner)
-            .filter(|one| one.allows(Purpose::Sealing))?;
+            .filter(|replica| replica.allows(Purpose::Sealing))?;
         let purpose = match owner.has(Fault::Stopping) {
             true => Purpose::Relieving,
             false => Purpose::Succeeding,
         };
-        let successor = fleet.get(*successor).filter(|one| one.allows(purpose))?;
+        let successor = fleet
+            .get(*successor)
+            .filter(|replica| replica.allows(purpose))?;
         let (owner, successor) = (owner.member, successor.member);
         let pair = (&owner.node_id, &successor.node_id);
         let waits = running.contains(&pair) || reports.batches.is_deferred(pair.0, pair.1);

@@ -29,16 +29,16 @@ const MIN_KEYS: u64 = 1_000;
 
 /// The next plan. `None` while a member is still estimating the sizes of the slots that it now owns.
 pub(super) fn plan(ring: &RingState, reports: &mut Reports) -> Option<Plan> {
-    let estimate = |one: &Member| Some((one.handle, reports.loads.sizes(&one.node_id)?));
+    let estimate = |member: &Member| Some((member.handle, reports.loads.sizes(&member.node_id)?));
     let members: BTreeMap<Handle, &Sizes> = reports.serving(ring).filter_map(estimate).collect();
     let since = ring.layout_epoch.max(ring.converted);
-    if members.values().any(|one| one.epoch < since) {
+    if members.values().any(|sizes| sizes.epoch < since) {
         return None;
     }
     // The other half covers errors of the estimates, and writes during the copy.
     let halves = members
         .iter()
-        .filter_map(|(handle, one)| Some((*handle, one.room_bytes? / 2)));
+        .filter_map(|(handle, sizes)| Some((*handle, sizes.room_bytes? / 2)));
     let room = Room {
         slot_bytes: sizes::by_slot(&ring.slots, &members, |size| size.bytes),
         free_bytes: halves.collect(),
@@ -69,12 +69,12 @@ fn restricted_plan(ring: &RingState, reports: &Reports, view: &Ring<'_>, room: R
             continue;
         };
         let failures = ring.balance.failures.get(&member.node_id);
-        node.receives &= !failures.is_some_and(|one| one.bars_receiving());
+        node.receives &= !failures.is_some_and(|failure| failure.bars_receiving());
         node.receives &= !reports
             .loads
             .sizes(&member.node_id)
             .is_some_and(Sizes::is_full);
-        if failures.is_some_and(|one| one.bars_giving()) || is_away(ring, reports, member) {
+        if failures.is_some_and(|failure| failure.bars_giving()) || is_away(ring, reports, member) {
             keepers.insert(node.handle);
         }
     }
@@ -82,7 +82,7 @@ fn restricted_plan(ring: &RingState, reports: &Reports, view: &Ring<'_>, room: R
         ring.slots
             .list(*slot)
             .iter()
-            .any(|one| keepers.contains(one))
+            .any(|handle| keepers.contains(handle))
     });
     let pinned = &kept.chain(view.pinned.iter().copied()).collect();
     let plan_for = |nodes: &[Node], room| {
@@ -125,7 +125,7 @@ pub(super) fn stop(
     let handles: BTreeSet<Handle> = ends.collect();
     let members: Vec<_> = handles
         .into_iter()
-        .filter_map(|one| ring.by_handle(one))
+        .filter_map(|handle| ring.by_handle(handle))
         .collect();
     let yields = !ring.balances_load()
         || matches!(
@@ -134,7 +134,7 @@ pub(super) fn stop(
         )
         || members
             .iter()
-            .any(|one| ring.is_up(one.handle) && is_away(ring, reports, one));
+            .any(|member| ring.is_up(member.handle) && is_away(ring, reports, member));
     let transition = round.id;
     if round.step >= Step::Switched {
         if let Some(node) = late_unreadable(ring, round, reports, &members) {
@@ -150,9 +150,12 @@ pub(super) fn stop(
     if yields {
         return Some(RingCommand::Requeue { transition });
     }
-    let failed = members
-        .iter()
-        .find_map(|one| Some((one.node_id.clone(), failure(ring, round, reports, one)?)));
+    let failed = members.iter().find_map(|member| {
+        Some((
+            member.node_id.clone(),
+            failure(ring, round, reports, member)?,
+        ))
+    });
     let (node, cause) =
         failed.or_else(|| Some((overdue(state, ring, round, reports)?, Cause::Slow)))?;
     Some(RingCommand::AbortRound {
@@ -202,13 +205,13 @@ fn late_unreadable(
     reports: &Reports,
     members: &[&Member],
 ) -> Option<NodeId> {
-    let is_intact = |one: &&Member| {
-        reports.health(ring, one).allows(Purpose::Witnessing)
-            && !is_emptied(ring, reports, &one.node_id)
+    let is_intact = |member: &&Member| {
+        reports.health(ring, member).allows(Purpose::Witnessing)
+            && !is_emptied(ring, reports, &member.node_id)
     };
     let member = members
         .iter()
-        .find(|one| failure(ring, round, reports, one) == Some(Cause::Unreadable))?;
+        .find(|member| failure(ring, round, reports, member) == Some(Cause::Unreadable))?;
     (round.step == Step::Switched && ring.balances_load() && members.iter().all(is_intact))
         .then(|| member.node_id.clone())
 }
@@ -238,9 +241,11 @@ pub(super) fn record_drops(ring: &RingState, reports: &Reports) -> Option<RingCo
         false => loss.dropped,
     };
     let losses = warm_up::losses(ring, reports).filter(|loss| loss.session.0 == transition.0);
-    let dropped = losses.map(lost).fold(DropCounts::default(), |sum, one| {
-        sum.combine(one, u64::saturating_add)
-    });
+    let dropped = losses
+        .map(lost)
+        .fold(DropCounts::default(), |sum, dropped| {
+            sum.combine(dropped, u64::saturating_add)
+        });
     let cold = ColdMove {
         skipped_entries: dropped.total(),
         dropped,

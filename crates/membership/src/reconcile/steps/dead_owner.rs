@@ -16,7 +16,7 @@ pub(super) fn queued(ring: &RingState) -> Vec<ChangeId> {
     }
     let is_down = |handle: &Handle| {
         ring.by_handle(*handle)
-            .is_none_or(|one| ring.is_down(&one.node_id))
+            .is_none_or(|member| ring.is_down(&member.node_id))
     };
     let is_stranded = |dead: Handle| {
         let mut lists = ring.slots.slots().map(|slot| ring.slots.list(slot));
@@ -48,7 +48,7 @@ pub(super) fn make_way(
         let is_automatic = |id| {
             ring.changes
                 .get(id)
-                .is_some_and(|one| one.by == Requester::Leader)
+                .is_some_and(|record| record.by == Requester::Leader)
         };
         let is_needless =
             !transition.changes.is_empty() && transition.changes.iter().all(is_automatic);

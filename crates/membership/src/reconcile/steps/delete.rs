@@ -141,6 +141,6 @@ fn verified(ring: &RingState, reports: &Reports, slot: Slot, since: Epoch) -> Op
         }
         members.push(report.evidence(&member.node_id, SessionId(0)));
     }
-    members.sort_by(|one, other| one.node.cmp(&other.node));
+    members.sort_by(|a, b| a.node.cmp(&b.node));
     Some(SlotEvidence { slot, members })
 }

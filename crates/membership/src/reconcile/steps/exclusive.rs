@@ -23,7 +23,7 @@ pub(super) fn start(
 ) -> Vec<HandOver> {
     let running = ring.batches.values();
     let mut busy: BTreeSet<_> = running
-        .flat_map(|one| [&one.owner, &one.successor])
+        .flat_map(|batch| [&batch.owner, &batch.successor])
         .collect();
     let mut room = MAX_SEALED.saturating_sub(ring.batches.sealed_slots());
     let mut by_pair: BTreeMap<(Handle, Handle), Vec<Slot>> = BTreeMap::new();
@@ -86,13 +86,14 @@ pub(super) fn finish(
             .into_iter()
             .any(|node| {
                 ring.is_down(node)
-                    || progress(ring, reports, node, running).is_some_and(|one| one.failed)
+                    || progress(ring, reports, node, running)
+                        .is_some_and(|progress| progress.failed)
             });
         let age_ms = reports.batches.age_ms(running.id, now_ms);
         let commit = batch::commit(ring, running, reports);
         if let Some(commit) = commit.filter(|step| !failed && hand_over_passes(state, ring, step)) {
             let caught_up = progress(ring, reports, &running.successor, running);
-            let took_ms = caught_up.map_or(0, |one| one.took_ms);
+            let took_ms = caught_up.map_or(0, |progress| progress.took_ms);
             let stopping_ms = reports.exits.age_ms(&running.owner, now_ms);
             reports.pace.succeeded(
                 running,
@@ -130,16 +131,16 @@ pub(super) fn reassign(state: &State, ring: &RingState, reports: &Reports) -> Op
     let mut expired = ring
         .changes
         .iter()
-        .filter(|(_, one)| one.ran_out && ring.capabilities().has_leases);
+        .filter(|(_, record)| record.ran_out && ring.capabilities().has_leases);
     let (change, dead) =
-        expired.find_map(|(id, one)| Some((*id, ring.handle(one.removal()?.0)?)))?;
+        expired.find_map(|(id, record)| Some((*id, ring.handle(record.removal()?.0)?)))?;
     let mut heirs: Vec<_> = ring
         .members
         .values()
-        .filter(|one| may_inherit(ring, one.handle))
+        .filter(|member| may_inherit(ring, member.handle))
         .collect();
-    if heirs.iter().any(|one| one.state != MemberState::Draining) {
-        heirs.retain(|one| one.state != MemberState::Draining);
+    if heirs.iter().any(|heir| heir.state != MemberState::Draining) {
+        heirs.retain(|heir| heir.state != MemberState::Draining);
     }
     let candidates: Vec<_> = heirs.into_iter().map(Candidate::from).collect();
     let placed = balancing::assign(ring, &ring.slots, &candidates, &place::Rules::default());
@@ -152,8 +153,8 @@ pub(super) fn reassign(state: &State, ring: &RingState, reports: &Reports) -> Op
     let report = ring
         .by_handle(dead)
         .and_then(|member| reports.node(&member.node_id));
-    let is_stateless =
-        state.rules().hands_over_at_exit && report.is_some_and(|one| one.service.is_stateless);
+    let is_stateless = state.rules().hands_over_at_exit
+        && report.is_some_and(|report| report.service.is_stateless);
     Some(RingCommand::Reassign {
         change,
         lists,

@@ -35,11 +35,11 @@ pub(super) fn next_step(
     let held_since_ms = reports.exits.held_since_ms.take();
     let open = ring.open_changes().map(|(_, record)| record);
     let exits: Vec<_> = open
-        .filter_map(|one| Some((&one.phase, ring.exiting(one)?)))
+        .filter_map(|record| Some((&record.phase, ring.exiting(record)?)))
         .collect();
-    let seen = |(_, one): &(_, &Member)| {
-        let age_ms = reports.exits.age_ms(&one.node_id, now_ms);
-        (one.node_id.clone(), now_ms - age_ms)
+    let seen = |(_, member): &(_, &Member)| {
+        let age_ms = reports.exits.age_ms(&member.node_id, now_ms);
+        (member.node_id.clone(), now_ms - age_ms)
     };
     reports.exits.seen_ms = exits.iter().map(seen).collect();
     if exits.is_empty() || ring.paused.is_some() {
@@ -49,24 +49,28 @@ pub(super) fn next_step(
         .exits
         .avoided
         .retain(|_, until_ms| now_ms < *until_ms);
-    let stays = |one: &&Member| {
-        one.state != MemberState::Draining && exits.iter().all(|(_, it)| it.handle != one.handle)
+    let stays = |member: &&Member| {
+        member.state != MemberState::Draining
+            && exits
+                .iter()
+                .all(|(_, exiting)| exiting.handle != member.handle)
     };
-    let is_fit = |one: &Member| {
-        !reports.exits.avoided.contains_key(&one.node_id)
-            && reports.health(ring, one).can_take_slots_now()
+    let is_fit = |member: &Member| {
+        !reports.exits.avoided.contains_key(&member.node_id)
+            && reports.health(ring, member).can_take_slots_now()
     };
     let (fit, unfit): (Vec<&Member>, Vec<&Member>) = ring
         .members
         .values()
         .filter(stays)
-        .partition(|one| is_fit(one));
-    let is_heir = |one: &&Member| one.state == MemberState::Active && may_inherit(ring, one.handle);
+        .partition(|member| is_fit(member));
+    let is_heir =
+        |member: &&Member| member.state == MemberState::Active && may_inherit(ring, member.handle);
     // A member whose hold-down was ended early may fail again, so it is the last resort.
     let (damped, steady): (Vec<&Member>, Vec<&Member>) = fit
         .into_iter()
         .filter(is_heir)
-        .partition(|one| reports.is_damped(&one.node_id));
+        .partition(|member| reports.is_damped(&member.node_id));
     let skips_damped = !damped.is_empty() && !steady.is_empty();
     let heirs = if steady.is_empty() { damped } else { steady };
     let heirs: Vec<_> = heirs.into_iter().map(Candidate::from).collect();
@@ -86,14 +90,14 @@ pub(super) fn next_step(
     }
     let Some(transition) = &ring.transition else {
         let is_plain =
-            unfit.is_empty() && !skips_damped && exits.iter().all(|(_, one)| can_move(one));
+            unfit.is_empty() && !skips_damped && exits.iter().all(|(_, member)| can_move(member));
         let mut changes = queued(ring, &start::waiting(ring).accepted);
         changes.retain(|id| ring.exiting(&ring.changes[id]).is_some_and(can_move));
         return evacuate(ring, changes, &heirs).filter(|_| !is_plain);
     };
     let blockers: Vec<_> = unfit
         .iter()
-        .filter(|one| transition.lists(one.handle))
+        .filter(|member| transition.lists(member.handle))
         .collect();
     let waits = urgent
         .iter()
@@ -102,7 +106,7 @@ pub(super) fn next_step(
     let is_stuck = !blockers.is_empty()
         || exits
             .iter()
-            .any(|(_, one)| !can_move(one) && is_source(ring, transition, one.handle));
+            .any(|(_, member)| !can_move(member) && is_source(ring, transition, member.handle));
     let is_soaking = soak_left_ms(ring, transition, state.ring_time_ms) > 0;
     let may_stop = transition.step < Step::Switched || ring.has_switched_slots();
     if !(waits || (is_stuck && !is_soaking)) || !(is_soaking || may_stop) {
@@ -121,7 +125,7 @@ pub(super) fn next_step(
     // A failing hook shows only while a transition calls it.
     let avoided = blockers
         .iter()
-        .map(|one| (one.node_id.clone(), now_ms + AVOID_MS));
+        .map(|member| (member.node_id.clone(), now_ms + AVOID_MS));
     reports.exits.avoided.extend(avoided.collect::<Vec<_>>());
     let transition = transition.id;
     Some(RingCommand::Requeue { transition })

@@ -62,19 +62,22 @@ fn slots_per_move(ring: &RingState) -> usize {
 }
 
 /// A move that keeps failing or has to wait gives up its turn, because the cause may concern only its own slots.
-fn is_advancing(ring: &RingState, one: &Move) -> bool {
-    let is_held = || one.task == Task::Copy && ring.held.is_some() && ring.overwrites_retained(one);
-    let waits = one.claim.is_none()
-        && one.task != Task::Activate
-        && (ring.absence(one).is_some() || is_held());
-    !waits && !one.keeps_failing()
+fn is_advancing(ring: &RingState, slot_move: &Move) -> bool {
+    let is_held = || {
+        slot_move.task == Task::Copy && ring.held.is_some() && ring.overwrites_retained(slot_move)
+    };
+    let waits = slot_move.claim.is_none()
+        && slot_move.task != Task::Activate
+        && (ring.absence(slot_move).is_some() || is_held());
+    !waits && !slot_move.keeps_failing()
 }
 
 fn expiry(ring: &RingState, movers: &Movers, now_ms: u64) -> Option<ExternalCommand> {
     let mut moves = ring.external.moves.active();
-    let (_, one) = moves.find(|(id, one)| movers.lease_left_ms(**id, one, now_ms) == Some(0))?;
+    let (_, slot_move) =
+        moves.find(|(id, slot_move)| movers.lease_left_ms(**id, slot_move, now_ms) == Some(0))?;
     Some(ExternalCommand::Finish {
-        token: one.claim.as_ref()?.token,
+        token: slot_move.claim.as_ref()?.token,
         result: TaskResult::Expired,
     })
 }
@@ -113,7 +116,7 @@ fn advance(
     }
     let advancing = external
         .in_transition()
-        .filter(|one| is_advancing(ring, one));
+        .filter(|slot_move| is_advancing(ring, slot_move));
     if ring.paused.is_some()
         || moves >= external.max_running_moves()
         || advancing.count() >= external.concurrent_moves()
@@ -145,7 +148,7 @@ fn is_in_the_way(ring: &RingState, running: &TransitionState) -> bool {
     let mut queued = ring
         .changes
         .values()
-        .filter(|one| one.phase == ChangePhase::Queued)
+        .filter(|record| record.phase == ChangePhase::Queued)
         .peekable();
     if running.changes.is_empty()
         && queued.peek().is_some()
@@ -153,6 +156,6 @@ fn is_in_the_way(ring: &RingState, running: &TransitionState) -> bool {
     {
         return true;
     }
-    let mut dead = queued.filter_map(|one| ring.handle(one.removal()?.0));
+    let mut dead = queued.filter_map(|record| ring.handle(record.removal()?.0));
     dead.any(|handle| running.lists(handle))
 }

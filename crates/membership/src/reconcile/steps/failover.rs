@@ -78,7 +78,10 @@ pub(super) fn next_step(
         let mut groups: BTreeMap<Vec<Handle>, Vec<Slot>> = BTreeMap::new();
         for slot in slots {
             let is_suspect = |handle: &Handle| {
-                isolates || fleet.get(*handle).is_some_and(|one| one.is_old(slot))
+                isolates
+                    || fleet
+                        .get(*handle)
+                        .is_some_and(|replica| replica.is_old(slot))
             };
             let suspects = ring.slots.list(slot).iter().copied().filter(is_suspect);
             groups.entry(suspects.collect()).or_default().push(slot);
@@ -127,11 +130,11 @@ fn incoming_successor(
     sets: RangeSets<'_>,
 ) -> Option<Handle> {
     let (owner, others) = sets.new.split_first()?;
-    fleet.get(*owner).filter(|one| one.has_failed())?;
+    fleet.get(*owner).filter(|replica| replica.has_failed())?;
     let able = |handle: &Handle| {
         fleet
             .get(*handle)
-            .is_some_and(|one| one.can_take_over(slot))
+            .is_some_and(|replica| replica.can_take_over(slot))
     };
     // Unless it reports a gap, a replica that stays is the warmer one.
     let able = others.iter().copied().filter(able);
@@ -181,7 +184,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
             // The old owner no longer serves, so its failure changes nothing.
             if fleet
                 .next_cache_owner(sets)
-                .is_some_and(|one| !one.has_failed())
+                .is_some_and(|replica| !replica.has_failed())
             {
                 continue;
             }
@@ -206,39 +209,43 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
         };
         // The state machine does not count on the seal of an owner that is marked down.
         let counted = usize::from(owner.has(Fault::MarkedDown));
-        let fences = |handle: &Handle| fleet.get(*handle).is_some_and(|one| one.can_fence(slot));
+        let fences = |handle: &Handle| {
+            fleet
+                .get(*handle)
+                .is_some_and(|replica| replica.can_fence(slot))
+        };
         let fencing = list[counted..].iter().filter(|handle| fences(handle));
         if reports.batches.contains(slot) || fencing.count() < needed(ring, w, slot) {
             continue;
         }
-        let is_deferred = |one: &Replica<'_>| {
+        let is_deferred = |replica: &Replica<'_>| {
             reports
                 .batches
-                .is_deferred(&owner.member.node_id, &one.member.node_id)
+                .is_deferred(&owner.member.node_id, &replica.member.node_id)
         };
-        let able = |one: &&Replica<'_>| one.can_take_over(slot);
+        let able = |replica: &&Replica<'_>| replica.can_take_over(slot);
         let from = owner.member.handle;
         let choice = successors(ring, slot)
             .filter_map(|handle| fleet.get(handle))
             .filter(able)
-            .min_by_key(|one| {
-                let to = one.member.handle;
+            .min_by_key(|replica| {
+                let to = replica.member.handle;
                 (
                     !fleet.reaches_quorum(slot, sets, to),
                     ring.awaits_refill(to, slot),
-                    one.has(Fault::DiskFull),
-                    is_deferred(one),
+                    replica.has(Fault::DiskFull),
+                    is_deferred(replica),
                     gaps.worst(to, slot),
-                    one.has(Fault::Behind),
-                    !one.allows(Purpose::ReceivingSlots),
+                    replica.has(Fault::Behind),
+                    !replica.allows(Purpose::ReceivingSlots),
                     found.by_pair.get(&(from, to)).map_or(0, Vec::len),
                 )
             })
             // Replace an owner that still runs only with a live successor that can reach a write quorum.
-            .filter(|one| {
+            .filter(|replica| {
                 !cut_off
-                    || (one.liveness == LivenessState::Up
-                        && fleet.reaches_quorum(slot, sets, one.member.handle))
+                    || (replica.liveness == LivenessState::Up
+                        && fleet.reaches_quorum(slot, sets, replica.member.handle))
             });
         if choice.is_some() && cut_off && owner.is_newly_full() {
             found.awaiting_handover.push(slot);
@@ -251,17 +258,17 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
         }
         // A replica that stays is repaired only from an owner, so it needs one even without a write quorum.
         let mut staying = successors(ring, slot).filter_map(|handle| fleet.get(handle));
-        let repairs =
-            !cut_off && staying.any(|one| one.allows(Purpose::Fencing) && one.is_old(slot));
+        let repairs = !cut_off
+            && staying.any(|replica| replica.allows(Purpose::Fencing) && replica.is_old(slot));
         let mut outgoing = sets.losers().filter_map(|handle| fleet.get(handle));
-        let helper = outgoing.find(|one| {
-            let to = one.member.handle;
+        let helper = outgoing.find(|replica| {
+            let to = replica.member.handle;
             to != from
-                && able(one)
-                && !is_deferred(one)
+                && able(replica)
+                && !is_deferred(replica)
                 && (repairs || fleet.reaches_quorum(slot, RangeSets::steady(list), to))
         });
-        match helper.map(|one| one.member.handle) {
+        match helper.map(|replica| replica.member.handle) {
             // It hands the slot back before the joint step, so the copies need not be repeated.
             Some(to) if reports.fails_over_to_outgoing && may_succeed_while_moving(sets, to) => {
                 found.by_pair.entry((from, to)).or_default().push(slot);
@@ -294,7 +301,7 @@ pub(crate) fn fenced(
         .into_iter()
         .filter_map(|handle| ring.by_handle(handle));
     let mut fenced: Vec<NodeEvidence> = members.filter_map(refuses).collect();
-    fenced.sort_by(|one, other| one.node.cmp(&other.node));
+    fenced.sort_by(|a, b| a.node.cmp(&b.node));
     fenced
 }
 
@@ -307,18 +314,24 @@ pub(crate) fn tails(
 ) -> Option<Vec<NodeId>> {
     let mut fenced = fenced(ring, reports, batch);
     let failing = &current(ring, reports, &batch.successor)?.failing;
-    fenced
-        .retain(|one| reports.down_ms(&one.node, 0).is_none() && !failing.contains_key(&one.node));
-    let handles = fenced.iter().filter_map(|one| ring.handle(&one.node));
+    fenced.retain(|replica| {
+        reports.down_ms(&replica.node, 0).is_none() && !failing.contains_key(&replica.node)
+    });
+    let handles = fenced
+        .iter()
+        .filter_map(|replica| ring.handle(&replica.node));
     let handles: Vec<Handle> = handles.collect();
     let w = ring.replication().w;
     let enough = batch.slots.iter().all(|slot| {
         let list = ring.slots.list(*slot);
-        let found = list.iter().filter(|one| handles.contains(one)).count();
+        let found = list
+            .iter()
+            .filter(|handle| handles.contains(handle))
+            .count();
         found >= needed(ring, w, *slot)
     });
-    let ready = enough && fenced.iter().any(|one| one.node == batch.successor);
-    let others = fenced.into_iter().map(|one| one.node);
+    let ready = enough && fenced.iter().any(|replica| replica.node == batch.successor);
+    let others = fenced.into_iter().map(|replica| replica.node);
     ready.then(|| others.filter(|node| *node != batch.successor).collect())
 }
 
@@ -341,7 +354,7 @@ pub(super) fn commit(
 ) -> Option<HandOver> {
     let read = stored(ring, batch, reports)?.clone();
     let mut fenced = fenced(ring, reports, batch);
-    fenced.retain(|one| one.node == batch.successor || read.contains(&one.node));
+    fenced.retain(|replica| replica.node == batch.successor || read.contains(&replica.node));
     Some(HandOver::Succeed {
         batch: batch.id,
         fenced,

@@ -100,7 +100,7 @@ pub(super) fn next_step(
     let is_down = |node| {
         ring.members
             .get(node)
-            .is_none_or(|one| one.availability == Availability::Down)
+            .is_none_or(|member| member.availability == Availability::Down)
     };
     let mut timed_out = BTreeMap::new();
     for batch in unfinished {

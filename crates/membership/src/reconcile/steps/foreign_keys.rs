@@ -27,7 +27,7 @@ pub(super) fn check(
         let record = ring
             .changes
             .get(&change)
-            .filter(|one| one.transition.is_none());
+            .filter(|record| record.transition.is_none());
         let Some(node) = record.and_then(ChangeRecord::unconfirmed_joiner) else {
             continue;
         };
@@ -37,7 +37,7 @@ pub(super) fn check(
         // Only a store that clients reach directly can hold other keys.
         let has_service = ring
             .registered(node)
-            .is_some_and(|one| one.service.is_some());
+            .is_some_and(|registration| registration.service.is_some());
         if has_service && is_new_leader && reports.node(node).is_none() {
             return ControlFlow::Break(None);
         }

@@ -19,7 +19,7 @@ pub(super) fn rebalance(
     reports: &mut Reports,
     now_ms: u64,
 ) -> Option<RingCommand> {
-    let soaks = |one| soak_left_ms(ring, one, state.ring_time_ms) > 0;
+    let soaks = |transition| soak_left_ms(ring, transition, state.ring_time_ms) > 0;
     if !reports.plans_restarts
         || !reports.is_held_up(ring)
         || ring.capabilities().switches_by_batch
@@ -31,7 +31,10 @@ pub(super) fn rebalance(
     {
         return None;
     }
-    let moving = ring.transition.iter().flat_map(|one| one.target.keys());
+    let moving = ring
+        .transition
+        .iter()
+        .flat_map(|transition| transition.target.keys());
     let mut handovers = tidy::owners_by_count(ring, reports, &moving.copied().collect());
     if reports.loads.replaces_counts(ring) {
         keep_refills(ring, &mut reports.loads.refilling, &mut handovers);

@@ -289,14 +289,15 @@ pub fn tick_due(state: &State, since_ms: u64) -> Option<Command> {
             .filter(|copies| !copies.kept.is_empty())
             .map(|copies| copies.grace_left_ms(ring.config.grace_ms, state.ring_time_ms));
         let maintenance = ring.maintenance.values();
-        let maintenance = maintenance.map(|one| one.until_ms.saturating_sub(state.ring_time_ms));
+        let maintenance =
+            maintenance.map(|maintenance| maintenance.until_ms.saturating_sub(state.ring_time_ms));
         let cold = ring.refills.cold.values();
-        let cold = cold.map(|one| one.until_ms.saturating_sub(state.ring_time_ms));
+        let cold = cold.map(|cold| cold.until_ms.saturating_sub(state.ring_time_ms));
         let step = ring.step_timer_ms(state.ring_time_ms);
         let removals = ring
             .auto_removals
             .iter()
-            .map(|one| one.left_ms(state.ring_time_ms));
+            .map(|removal| removal.left_ms(state.ring_time_ms));
         let timers = grace
             .chain(maintenance)
             .chain(removals)
@@ -382,13 +383,22 @@ pub fn bootstrap_command(
     founders: Vec<Founder>,
     accept: bool,
 ) -> Result<RingCommand, Rejection> {
-    let nodes: BTreeSet<NodeId> = founders.iter().map(|one| one.node.clone()).collect();
+    let nodes: BTreeSet<NodeId> = founders
+        .iter()
+        .map(|founder| founder.node.clone())
+        .collect();
     let members = fold::new_members(ring, &nodes, annulus_ring::MemberState::Active);
     let mut candidates: Vec<Node> = members.iter().map(Node::from).collect();
-    if candidates.iter().all(|one| one.weight.get() == 0) {
+    if candidates
+        .iter()
+        .all(|candidate| candidate.weight.get() == 0)
+    {
         return Err(Rejection::NoWeight);
     }
-    let order: Vec<NodeId> = founders.iter().map(|one| one.node.clone()).collect();
+    let order: Vec<NodeId> = founders
+        .iter()
+        .map(|founder| founder.node.clone())
+        .collect();
     strategy::by_bucket(&mut candidates, &order);
     let config = &ring.config;
     let (seed, bits, rf) = (config.seed, config.slot_bits, config.replication.rf);

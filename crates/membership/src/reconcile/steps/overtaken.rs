@@ -39,7 +39,7 @@ pub(super) fn requeue(
         let is_spent = reports
             .overtaking
             .get(&id)
-            .is_some_and(|it| *it != Some(transition.id));
+            .is_some_and(|restarted| *restarted != Some(transition.id));
         if is_spent || !is_worth_restarting(ring, transition, reports, change) {
             continue;
         }
@@ -58,8 +58,8 @@ fn queued(ring: &RingState) -> impl Iterator<Item = (ChangeId, &Change)> {
     let queued = ring
         .changes
         .iter()
-        .filter(|(_, one)| one.phase == ChangePhase::Queued);
-    queued.map(|(id, one)| (*id, &one.change))
+        .filter(|(_, record)| record.phase == ChangePhase::Queued);
+    queued.map(|(id, record)| (*id, &record.change))
 }
 
 /// The running join of a faulty node that a queued change would empty again.
@@ -82,7 +82,7 @@ fn pointless_join(
             return None;
         }
         let is_join = |id: &ChangeId| {
-            let change = ring.changes.get(id).map(|one| &one.change);
+            let change = ring.changes.get(id).map(|record| &record.change);
             matches!(change, Some(Change::Join { node: joiner, .. }) if joiner == node)
         };
         transition.changes.iter().copied().find(is_join)
@@ -93,17 +93,17 @@ fn pointless_join(
 fn waits_for_heirs(ring: &RingState) -> bool {
     let mut open = ring.open_changes();
     ring.capabilities().has_leases
-        && open.any(|(_, one)| one.ran_out)
+        && open.any(|(_, record)| record.ran_out)
         && !ring
             .members
             .values()
-            .any(|one| may_inherit(ring, one.handle))
+            .any(|member| may_inherit(ring, member.handle))
         && queued(ring).any(|(_, change)| change.joiner().is_some())
         && (ring.has_switched_slots()
             || ring
                 .transition
                 .as_ref()
-                .is_some_and(|one| one.step < Step::Switched))
+                .is_some_and(|transition| transition.step < Step::Switched))
 }
 
 /// Whether `change` empties members to which the transition gives slots, and a restart costs less than
@@ -129,7 +129,7 @@ fn is_worth_restarting(
         for gainer in ring
             .sets(*slot)
             .gainers()
-            .filter_map(|one| ring.by_handle(one))
+            .filter_map(|handle| ring.by_handle(handle))
         {
             if emptied.contains(&gainer.handle) {
                 if !reports.health(ring, gainer).allows(Purpose::Storing) {
@@ -138,8 +138,9 @@ fn is_worth_restarting(
                 moved_twice += 1;
             }
             let report = current(ring, reports, &gainer.node_id);
-            let progress = report.and_then(|one| one.slots.get(&(transition.session(), *slot)));
-            discarded += usize::from(progress.is_some_and(|one| one.copied.is_some()));
+            let progress =
+                report.and_then(|report| report.slots.get(&(transition.session(), *slot)));
+            discarded += usize::from(progress.is_some_and(|progress| progress.copied.is_some()));
         }
     }
     // Sidecars also report their warm-up, but only a switch moves a slot's state.

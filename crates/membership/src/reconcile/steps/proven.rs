@@ -175,7 +175,11 @@ fn prove(
         }
         Proof::Joint => {
             let joint = from.slots.get(&key)?.joint?;
-            let gains = |handle| ring.sets(slot).gainers().any(|one: Handle| one == handle);
+            let gains = |handle| {
+                ring.sets(slot)
+                    .gainers()
+                    .any(|gainer: Handle| gainer == handle)
+            };
             let holds = if gains(ring.members.get(gainer)?.handle) {
                 to.slots.get(&key)?.watermark? >= joint
             } else {

@@ -26,7 +26,7 @@ pub(super) fn urgent(state: &State, ring: &RingState, reports: &Reports) -> Opti
             .members
             .keys()
             .filter_map(|node| current(ring, reports, node));
-        let enables = state.wants_losses(ring) && members.any(|one| one.loss.is_some());
+        let enables = state.wants_losses(ring) && members.any(|report| report.loss.is_some());
         return enables.then_some(RingCommand::Refill(RefillCommand::Enable));
     }
     let losses = new_losses(ring, reports);
@@ -46,7 +46,7 @@ pub(super) fn urgent(state: &State, ring: &RingState, reports: &Reports) -> Opti
         return Some(repair);
     }
     let start = start(ring).or_else(|| close_gaps(ring, reports))?;
-    let soaks = |one| soak_left_ms(ring, one, state.ring_time_ms) > 0;
+    let soaks = |transition| soak_left_ms(ring, transition, state.ring_time_ms) > 0;
     if ring.paused.is_none() && ring.transition.as_ref().is_some_and(soaks) {
         return Some(RingCommand::Settle);
     }
@@ -82,7 +82,7 @@ fn close_gaps(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
         if readers.first().copied() == ring.sets(slot).owner()
             && readers
                 .iter()
-                .all(|one| ring.by_handle(*one).is_some_and(is_ready))
+                .all(|handle| ring.by_handle(*handle).is_some_and(is_ready))
         {
             for member in gaps.targets(slot) {
                 targets.entry(member).or_default().push(slot);
@@ -95,7 +95,7 @@ fn close_gaps(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
 /// Whether the agent of `member` can take part in a refill.
 pub(super) fn can_copy(ring: &RingState, reports: &Reports, member: &Member) -> bool {
     let report = current(ring, reports, &member.node_id);
-    report.is_some_and(|one| one.loss.is_some() && !one.is_unchecked)
+    report.is_some_and(|report| report.loss.is_some() && !report.is_unchecked)
         && !reports.health(ring, member).has(Fault::NotConnected)
 }
 
@@ -139,10 +139,10 @@ pub(super) fn may_interrupt(ring: &RingState, is_within_limit: bool) -> bool {
     let is_paused = ring.paused.is_some();
     match &ring.transition {
         None => may_interrupt || is_paused || ring.open_changes().next().is_none(),
-        Some(one) => {
+        Some(transition) => {
             (may_interrupt || ring.drops_last_source())
-                && one.step < Step::Switched
-                && (one.is_refill() || !is_paused)
+                && transition.step < Step::Switched
+                && (transition.is_refill() || !is_paused)
         }
     }
 }
@@ -165,10 +165,14 @@ pub(super) fn advance(
         });
     }
     let mut shortfalls = BTreeMap::new();
-    for node in evidence.nodes.into_iter().map(|one| one.node) {
+    for node in evidence
+        .nodes
+        .into_iter()
+        .map(|node_evidence| node_evidence.node)
+    {
         // A handshake names the acknowledged epoch, but not the losses.
-        let report =
-            current(ring, reports, &node).filter(|one| one.has_reported() && !one.is_unchecked)?;
+        let report = current(ring, reports, &node)
+            .filter(|report| report.has_reported() && !report.is_unchecked)?;
         let shortfall = shortfall(ring, refill, ring.members.get(&node)?, report);
         // A member that was emptied again gets another refill.
         if shortfall != Shortfall::default() && !ring.refills.waiting.contains_key(&node) {
@@ -190,9 +194,9 @@ fn shortfall(
     let session = refill.session();
     let unfinished = ring.refilling_slots(member.handle).filter(|slot| {
         let progress = report.slots.get(&(session, *slot));
-        progress.is_none_or(|one| one.copied.is_none())
+        progress.is_none_or(|progress| progress.copied.is_none())
     });
-    let drops = report.warm_up_loss.filter(|one| one.session == session);
+    let drops = report.warm_up_loss.filter(|loss| loss.session == session);
     let drops = drops.unwrap_or_default();
     Shortfall {
         unfinished: unfinished.count() as u32,

@@ -127,10 +127,10 @@ pub(super) fn leave(
     let switched = ring
         .transition
         .as_ref()
-        .filter(|one| one.step >= Step::Switched);
+        .filter(|transition| transition.step >= Step::Switched);
     match switched {
-        Some(one) if reports.repairs.blocked_ms(now_ms) < MAX_BLOCKED_MS => {
-            (soak_left_ms(ring, one, state.ring_time_ms) > 0).then_some(RingCommand::Settle)
+        Some(transition) if reports.repairs.blocked_ms(now_ms) < MAX_BLOCKED_MS => {
+            (soak_left_ms(ring, transition, state.ring_time_ms) > 0).then_some(RingCommand::Settle)
         }
         _ => start_batches(state, ring, batches),
     }

@@ -78,8 +78,9 @@ pub(super) fn hand_over(
                     // A full owner keeps serving reads, so it gives up a slot only to a lasting successor.
                     successors.retain(|handle| {
                         let member = ring.by_handle(*handle);
-                        let has_room = member
-                            .is_some_and(|one| !reports.health(ring, one).has(Fault::DiskFull));
+                        let has_room = member.is_some_and(|member| {
+                            !reports.health(ring, member).has(Fault::DiskFull)
+                        });
                         is_leaving || (has_room && ring.sets(slot).new.contains(handle))
                     });
                     choices.extend((!successors.is_empty()).then_some((slot, successors)));
@@ -90,7 +91,9 @@ pub(super) fn hand_over(
         }
     }
     let running = ring.transition.as_ref();
-    if let Some(running) = running.filter(|one| rolls_back && one.step != Step::FlippingBack) {
+    if let Some(running) =
+        running.filter(|transition| rolls_back && transition.step != Step::FlippingBack)
+    {
         let transition = running.id;
         return Some(RingCommand::Requeue { transition });
     }

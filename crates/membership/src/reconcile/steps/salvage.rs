@@ -13,7 +13,9 @@ use crate::{
 };
 
 fn has_failed(fleet: &Fleet<'_>, member: Handle) -> bool {
-    fleet.get(member).is_some_and(|one| one.has_failed())
+    fleet
+        .get(member)
+        .is_some_and(|replica| replica.has_failed())
 }
 
 /// Whether a rollback would take a slot from a working owner to a source that may lack its entries.
@@ -50,10 +52,10 @@ pub(super) fn command(
     let failed = ring
         .members
         .values()
-        .filter(|one| has_failed(fleet, one.handle));
+        .filter(|member| has_failed(fleet, member.handle));
     Some(RingCommand::Salvage {
         transition: transition.id,
-        failed: failed.map(|one| one.node_id.clone()).collect(),
+        failed: failed.map(|member| member.node_id.clone()).collect(),
         evidence: Evidence {
             nodes: nodes.collect::<Option<_>>()?,
             copies: Vec::new(),

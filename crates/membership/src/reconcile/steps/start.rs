@@ -172,7 +172,7 @@ pub(super) fn begin_empty(ring: &RingState, reports: &Reports) -> Option<RingCom
         .collect();
     let listed: BTreeSet<Handle> = lists
         .iter()
-        .flat_map(|one| one.to.iter().copied())
+        .flat_map(|change| change.to.iter().copied())
         .collect();
     let members = ring.members.values();
     let evidence = members
@@ -182,9 +182,13 @@ pub(super) fn begin_empty(ring: &RingState, reports: &Reports) -> Option<RingCom
             Some(report.evidence(&member.node_id, SessionId::default()))
         });
     let evidence: Vec<NodeEvidence> = evidence.collect();
-    let newest = lists.iter().map(|one| ring.last_changes[one.slot.index()]);
+    let newest = lists
+        .iter()
+        .map(|change| ring.last_changes[change.slot.index()]);
     let newest = newest.max()?;
-    let all_acked = evidence.iter().all(|one| one.acked_epoch >= newest);
+    let all_acked = evidence
+        .iter()
+        .all(|node_evidence| node_evidence.acked_epoch >= newest);
     (all_acked && evidence.len() == listed.len()).then_some(RingCommand::BeginEmpty {
         base_layout_epoch: ring.layout_epoch,
         lists,

@@ -81,7 +81,7 @@ pub(super) fn owners_by_count(
     kept.retain(|slot| {
         ring.sets(*slot)
             .owner()
-            .is_some_and(|one| takers.contains(&one))
+            .is_some_and(|handle| takers.contains(&handle))
     });
     let pinned: BTreeSet<_> = ring.rules().owners.iter().map(|pin| pin.slot).collect();
     let fixed: BTreeSet<_> = kept.difference(&pinned).chain(fixed).copied().collect();
@@ -115,8 +115,11 @@ fn even_among(
     if let Some(preferred) = preferred.of(ring) {
         let successor = |slot| {
             let list = ring.slots.list(slot);
-            let first = preferred.list(slot).iter().filter(|one| list.contains(one));
-            let owner = first.chain(list).find(|one| available(**one))?;
+            let first = preferred
+                .list(slot)
+                .iter()
+                .filter(|handle| list.contains(handle));
+            let owner = first.chain(list).find(|handle| available(**handle))?;
             (*owner != list[0]).then_some((slot, *owner))
         };
         return ring.slots.slots().filter_map(successor).collect();
@@ -161,7 +164,7 @@ pub(super) fn round(
 ) -> Vec<HandOver> {
     handovers.retain(|(_, successor)| {
         ring.by_handle(*successor)
-            .is_some_and(|one| !reports.is_damped(&one.node_id))
+            .is_some_and(|member| !reports.is_damped(&member.node_id))
     });
     batch::round(ring, reports, handovers, now_ms)
 }

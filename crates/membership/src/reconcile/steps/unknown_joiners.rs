@@ -33,7 +33,8 @@ pub(super) fn gap(
             .filter(|member| member.state == MemberState::Active)
             .map(|member| &member.node_id)
     };
-    let has_acked = |node| current(ring, reports, node).is_some_and(|one| one.adopted >= epoch);
+    let has_acked =
+        |node| current(ring, reports, node).is_some_and(|report| report.adopted >= epoch);
     let has_incoming = |slot: &Slot| ring.sets(*slot).gainers().next().is_some();
     if !needs_ack(ring, transition) || transition.target.keys().any(has_incoming) {
         return None;
@@ -68,7 +69,7 @@ pub(super) fn requeue(
     let is_join = |id: &&ChangeId| {
         ring.changes
             .get(id)
-            .is_some_and(|it| it.change.joiner().is_some())
+            .is_some_and(|record| record.change.joiner().is_some())
     };
     let change = *transition.changes.iter().find(is_join)?;
     Some(RingCommand::Abort { change })

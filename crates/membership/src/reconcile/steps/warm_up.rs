@@ -50,7 +50,7 @@ pub(super) fn purged<'a>(
     let is_removal = |id| {
         ring.changes
             .get(id)
-            .is_some_and(|one| one.removal().is_some())
+            .is_some_and(|record| record.removal().is_some())
     };
     if !applies(ring, reports)
         || transition.step >= Step::Switched
@@ -60,7 +60,7 @@ pub(super) fn purged<'a>(
         return Vec::new();
     }
     let is_purged =
-        |node: &&NodeId| loss(ring, transition, reports, node).is_some_and(|it| it.purged);
+        |node: &&NodeId| loss(ring, transition, reports, node).is_some_and(|loss| loss.purged);
     ring.members.keys().filter(is_purged).collect()
 }
 
@@ -91,7 +91,7 @@ pub(super) fn abort_unreadable(
         return None;
     }
     let cannot_read = |node: &&NodeId| {
-        loss(ring, transition, reports, node).is_some_and(|it| it.dropped.unreadable > 0)
+        loss(ring, transition, reports, node).is_some_and(|loss| loss.dropped.unreadable > 0)
     };
     let node = ring.members.keys().find(cannot_read)?.clone();
     let change = *cache::aborted_if_unreadable(ring, transition).first()?;
@@ -133,7 +133,7 @@ pub(super) fn record_late(
         return None;
     }
     let reported: BTreeSet<_> = losses(ring, reports)
-        .map(|it| TransitionId(it.session.0))
+        .map(|loss| TransitionId(loss.session.0))
         .collect();
     let mut ended = reported.into_iter().filter(|id| ring.running(*id).is_err());
     ended.find_map(|id| recount(ring, id, reports))
@@ -155,18 +155,18 @@ fn recount(ring: &RingState, transition: TransitionId, reports: &Reports) -> Opt
     let record = ring
         .changes
         .values()
-        .find(|one| one.belongs_to(transition))?;
+        .find(|record| record.belongs_to(transition))?;
     let known = record.cold.unwrap_or_default();
     // Continuing drops must not hold up the end of the soak.
     if known.is_recounted && !record.phase.ended() {
         return None;
     }
-    let losses = losses(ring, reports).filter(|it| it.session == SessionId::from(transition));
+    let losses = losses(ring, reports).filter(|loss| loss.session == SessionId::from(transition));
     // The slots of a node that was purged before the switch are counted whole.
-    let losses = losses.filter(|it| !it.purged || known.purged == 0);
-    let (total, dropped) = sum(losses.map(|it| match record.phase {
-        ChangePhase::Aborted => (it.rollback_dropped.total(), it.rollback_dropped),
-        _ => (it.skipped_entries, it.dropped),
+    let losses = losses.filter(|loss| !loss.purged || known.purged == 0);
+    let (total, dropped) = sum(losses.map(|loss| match record.phase {
+        ChangePhase::Aborted => (loss.rollback_dropped.total(), loss.rollback_dropped),
+        _ => (loss.skipped_entries, loss.dropped),
     }));
     let dropped = dropped.combine(known.dropped, u64::max);
     let skipped_entries = total.max(known.skipped_entries).max(dropped.total());
@@ -191,8 +191,8 @@ fn count_rollback(
     if known.is_rollback || !record.belongs_to(transition.id) {
         return None;
     }
-    let losses = losses(ring, reports).filter(|it| it.session == transition.session());
-    let (_, reported) = sum(losses.map(|it| (0, it.rollback_dropped)));
+    let losses = losses(ring, reports).filter(|loss| loss.session == transition.session());
+    let (_, reported) = sum(losses.map(|loss| (0, loss.rollback_dropped)));
     // A write during the soak replaces the source's copy of a key that the move has dropped.
     let dropped = reported.combine(known.dropped, u64::max);
     let cold = ColdMove {
@@ -232,7 +232,7 @@ fn count(
     let mut running = ring
         .changes
         .values()
-        .filter(|one| matches!(one.phase, ChangePhase::Running(_)));
+        .filter(|record| matches!(record.phase, ChangePhase::Running(_)));
     running.find(|record| record.cold.is_none())?;
     let (session, mut cold) = (transition.session(), ColdMove::default());
     let mut missing = BTreeMap::<NodeId, u64>::new();
@@ -241,7 +241,7 @@ fn count(
         let Some(report) = current(ring, reports, &node) else {
             continue;
         };
-        let is_purged = loss(ring, transition, reports, &node).is_some_and(|it| it.purged);
+        let is_purged = loss(ring, transition, reports, &node).is_some_and(|loss| loss.purged);
         let has_hits = report
             .hits
             .zip(required)
@@ -252,7 +252,8 @@ fn count(
         for (source, slot) in alive.flat_map(|(source, slots)| std::iter::repeat(source).zip(slots))
         {
             let progress = report.slots.get(&(session, *slot));
-            let is_uncopied = !is_purged && progress.is_none_or(|one| one.copied.is_none());
+            let is_uncopied =
+                !is_purged && progress.is_none_or(|progress| progress.copied.is_none());
             cold.of += 1;
             cold.purged += u32::from(is_purged);
             cold.unfinished += u32::from(is_uncopied && !has_hits);
@@ -263,8 +264,9 @@ fn count(
         }
     }
     cold.uncopied_keys = estimate_keys(ring, reports, &missing).unwrap_or(0);
-    let losses = losses(ring, reports).filter(|it| it.session == session && !it.purged);
-    (cold.skipped_entries, cold.dropped) = sum(losses.map(|it| (it.skipped_entries, it.dropped)));
+    let losses = losses(ring, reports).filter(|loss| loss.session == session && !loss.purged);
+    (cold.skipped_entries, cold.dropped) =
+        sum(losses.map(|loss| (loss.skipped_entries, loss.dropped)));
     if !state.rules().counts_drops {
         cold = cold.without_details();
     }

@@ -9,13 +9,13 @@ impl<'a> Surveys<'a> {
     /// The record of a node that has a current copy of the slot.
     fn holder(&self, slot: Slot, node: &NodeId) -> Option<&'a Record> {
         let record = self.by_slot[slot.index()].get(node).copied();
-        record.filter(|one| one.state >= SlotState::Fenced)
+        record.filter(|record| record.state >= SlotState::Fenced)
     }
 
     /// The replica that was elected in place of the owner that `record` names, if the record can be older than that.
     fn elected_since(&self, slot: Slot, record: &Record) -> Option<&'a NodeId> {
         let mut deposed = self.known.external.deposed.get(&slot)?.iter();
-        let election = deposed.find(|one| record.replicas.first() == Some(&one.node))?;
+        let election = deposed.find(|former| record.replicas.first() == Some(&former.node))?;
         let is_older =
             record.activated() <= Some(election.token) && record.replicas.contains(&election.by);
         is_older.then_some(&election.by)
@@ -54,7 +54,8 @@ impl<'a> Surveys<'a> {
     /// Whether `node` serves the slot as its owner, and has not lost it in a recorded election.
     fn claims(&self, slot: Slot, node: &NodeId) -> bool {
         let record = self.holder(slot, node);
-        record.is_some_and(|one| one.state == SlotState::Serving && one.replicas[0] == *node)
+        record
+            .is_some_and(|record| record.state == SlotState::Serving && record.replicas[0] == *node)
             && !self.is_deposed(slot, node)
     }
 
@@ -63,7 +64,9 @@ impl<'a> Surveys<'a> {
         let set = &record.replicas;
         set[1..].iter().find(|rival| {
             let records = set.iter().filter_map(|node| self.holder(slot, node));
-            let votes = records.filter(|one| one.replicas[0] == **rival).count();
+            let votes = records
+                .filter(|record| record.replicas[0] == **rival)
+                .count();
             self.claims(slot, rival) && votes * 2 > set.len()
         })
     }
@@ -73,10 +76,11 @@ impl<'a> Surveys<'a> {
     fn is_confirmed(&self, slot: Slot, record: &Record) -> bool {
         let (owner, followers) = (&record.replicas[0], &record.replicas[1..]);
         let doubters = followers.iter().filter(|node| {
-            let named = self.holder(slot, node).map(|one| &one.replicas[0]);
+            let named = self.holder(slot, node).map(|record| &record.replicas[0]);
             let is_recorded = self.by_slot[slot.index()].contains_key(node);
-            named.is_some_and(|it| it != owner && followers.contains(it) && self.claims(slot, it))
-                || !(is_recorded || self.unactivated.contains(node))
+            named.is_some_and(|named| {
+                named != owner && followers.contains(named) && self.claims(slot, named)
+            }) || !(is_recorded || self.unactivated.contains(node))
         });
         doubters.count() * 2 < record.replicas.len()
     }

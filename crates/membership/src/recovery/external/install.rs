@@ -44,7 +44,7 @@ pub(super) fn ring(
         let handles: List = set.iter().filter_map(|node| ring.handle(node)).collect();
         ring.slots.set(*slot, &handles);
         if let Some(deposed) = ring.external.deposed.get_mut(slot) {
-            deposed.retain(|one| one.node != *set[0]);
+            deposed.retain(|former| former.node != *set[0]);
         }
         ring.reigns[slot.index()] = ring.epoch;
         ring.last_changes[slot.index()] = ring.epoch;
@@ -74,7 +74,11 @@ pub(super) fn ring(
 
 /// The lost history may have completed or aborted any of it.
 fn drop_work(ring: &mut RingState) {
-    for record in ring.changes.values_mut().filter(|one| !one.phase.ended()) {
+    for record in ring
+        .changes
+        .values_mut()
+        .filter(|record| !record.phase.ended())
+    {
         (record.phase, record.undo) = (ChangePhase::Aborted, None);
     }
     (ring.transition, ring.chain) = (None, None);
@@ -91,19 +95,23 @@ fn drop_work(ring: &mut RingState) {
 
 /// Declares the surveyed nodes. Forgets the absent ones, and those whose address has passed to another node.
 fn register(ring: &mut RingState, surveys: &Surveys<'_>) -> Result<(), Rejection> {
-    let addresses: BTreeSet<_> = surveys.by_node.values().map(|one| &one.address).collect();
+    let addresses: BTreeSet<_> = surveys
+        .by_node
+        .values()
+        .map(|survey| &survey.address)
+        .collect();
     ring.roster.retain(|node, entry| {
         let is_taken = entry
             .registered
             .as_ref()
-            .is_some_and(|one| addresses.contains(&one.endpoint));
+            .is_some_and(|registration| addresses.contains(&registration.endpoint));
         surveys.by_node.contains_key(node) || !(is_taken || surveys.absent.contains(node))
     });
     for (&node, survey) in &surveys.by_node {
         if let Some(known) = ring
             .roster
             .get_mut(node)
-            .and_then(|one| one.registered.as_mut())
+            .and_then(|entry| entry.registered.as_mut())
         {
             known.endpoint = survey.address.clone();
             known.zone = survey.zone.as_ref().unwrap_or(&known.zone).clone();
@@ -149,11 +157,16 @@ fn admit(
     placed: &[Placed<'_>],
     leftovers: &Leftovers<'_>,
 ) {
-    let holders: BTreeSet<&NodeId> = placed.iter().flat_map(|one| &one.set).copied().collect();
+    let holders: BTreeSet<&NodeId> = placed
+        .iter()
+        .flat_map(|placement| &placement.set)
+        .copied()
+        .collect();
     let (mut active, mut draining) = (BTreeSet::new(), BTreeSet::new());
     for (&node, survey) in &surveys.by_node {
-        let is_idle = surveys.known.members.get(node).is_some_and(|one| {
-            one.state == MemberState::Active && survey.weight.unwrap_or(one.weight) == Weight::ZERO
+        let is_idle = surveys.known.members.get(node).is_some_and(|member| {
+            member.state == MemberState::Active
+                && survey.weight.unwrap_or(member.weight) == Weight::ZERO
         });
         if holders.contains(node) || is_idle || surveys.unactivated.contains(node) {
             active.insert(node.clone());
@@ -185,8 +198,9 @@ fn valid_pins(ring: &RingState) -> Pins {
     let active = ring
         .members
         .values()
-        .filter(|one| one.state == MemberState::Active);
-    let holders = active.map(|one| (one.node_id.clone(), (one.zone.clone(), one.weight)));
+        .filter(|member| member.state == MemberState::Active);
+    let holders =
+        active.map(|member| (member.node_id.clone(), (member.zone.clone(), member.weight)));
     match pins.check(ring.slots.bits(), ring.slots.rf(), &holders.collect()) {
         Ok(()) => pins,
         Err(_) => Pins::default(),

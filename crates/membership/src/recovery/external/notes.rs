@@ -15,9 +15,12 @@ use crate::{
 
 pub(super) fn losses(placed: &[Placed<'_>]) -> Vec<String> {
     let mut groups: BTreeMap<(Loss, &NodeId), Vec<Slot>> = BTreeMap::new();
-    for one in placed {
-        if let Some(loss) = one.loss {
-            groups.entry((loss, one.set[0])).or_default().push(one.slot);
+    for placement in placed {
+        if let Some(loss) = placement.loss {
+            groups
+                .entry((loss, placement.set[0]))
+                .or_default()
+                .push(placement.slot);
         }
     }
     let lines = groups.into_iter().map(|((loss, node), slots)| {
@@ -46,10 +49,12 @@ pub(super) fn differences(
     } else if replicas + owners == 0 {
         lines.push("the ring keeps the same map".to_owned());
     }
-    let is_short = |one: &&Placed<'_>| one.set.len() < usize::from(ring.slots.rf());
-    let is_served_elsewhere = |one: &&Placed<'_>| {
-        let mut records = surveys.by_slot[one.slot.index()].iter();
-        records.any(|(node, record)| record.state == SlotState::Serving && !one.set.contains(node))
+    let is_short = |placement: &&Placed<'_>| placement.set.len() < usize::from(ring.slots.rf());
+    let is_served_elsewhere = |placement: &&Placed<'_>| {
+        let mut records = surveys.by_slot[placement.slot.index()].iter();
+        records.any(|(node, record)| {
+            record.state == SlotState::Serving && !placement.set.contains(node)
+        })
     };
     for (count, what) in [
         (owners, "slot(s) have another owner"),
@@ -66,7 +71,7 @@ pub(super) fn differences(
             "slot(s) also serve on a former replica; check it for writes before you allow deletion",
         ),
         (
-            ring.retained.iter().map(|one| one.kept.len()).sum(),
+            ring.retained.iter().map(|copies| copies.kept.len()).sum(),
             "other slot copies are retained for a new grace period",
         ),
         (

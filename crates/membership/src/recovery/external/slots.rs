@@ -50,9 +50,12 @@ fn place_slot<'a>(
     leads: &mut Leads<'a>,
 ) -> Result<Placed<'a>, Rejection> {
     let records = &surveys.by_slot[slot.index()];
-    let newest = records.values().filter_map(|one| one.activated()).max();
+    let newest = records
+        .values()
+        .filter_map(|record| record.activated())
+        .max();
     let mut winners = records.clone();
-    winners.retain(|_, one| newest.is_some() && one.activated() == newest);
+    winners.retain(|_, record| newest.is_some() && record.activated() == newest);
     let (last, is_certain) = match newest {
         Some(_) => agreed_set(surveys, slot, &winners)?,
         None => (surveys.known_set(slot), true),
@@ -69,7 +72,7 @@ fn place_slot<'a>(
         }
     }
     let mut set = last.clone();
-    set.retain(|node| match records.get(node).map(|one| one.state) {
+    set.retain(|node| match records.get(node).map(|record| record.state) {
         Some(SlotState::Serving | SlotState::Fenced) => true,
         // Another replica's activation proves that the fence has completed this copy.
         Some(SlotState::Staged) => newest.is_some(),
@@ -81,7 +84,7 @@ fn place_slot<'a>(
     };
     let fence = records
         .get(owner)
-        .filter(|one| one.state == SlotState::Fenced);
+        .filter(|record| record.state == SlotState::Fenced);
     let is_current = is_certain
         && owner == last[0]
         && fence.is_none_or(|fence| is_unswitched(fence, records, &set, set == last));
@@ -89,7 +92,7 @@ fn place_slot<'a>(
         set.sort_by_key(|node| {
             let is_staged = records
                 .get(node)
-                .is_some_and(|one| one.state == SlotState::Staged);
+                .is_some_and(|record| record.state == SlotState::Staged);
             (is_staged, surveys.is_deposed(slot, node))
         });
     }
@@ -105,7 +108,7 @@ fn agreed_set<'a>(
     winners: &Records<'a>,
 ) -> Result<(Vec<&'a NodeId>, bool), Rejection> {
     let mut holders = winners.clone();
-    holders.retain(|_, one| one.state >= SlotState::Fenced);
+    holders.retain(|_, record| record.state >= SlotState::Fenced);
     if holders.keys().any(|node| !surveys.is_deposed(slot, node)) {
         holders.retain(|node, _| !surveys.is_deposed(slot, node));
     }
@@ -143,7 +146,7 @@ fn is_unswitched(fence: &Record, records: &Records<'_>, set: &[&NodeId], is_whol
             set.contains(&to)
                 || records
                     .get(to)
-                    .is_some_and(|one| one.state == SlotState::Staged)
+                    .is_some_and(|record| record.state == SlotState::Staged)
         }
         // Any other replica may be the new owner.
         None => is_whole && set.len() > 1,
@@ -155,10 +158,13 @@ fn is_unswitched(fence: &Record, records: &Records<'_>, set: &[&NodeId], is_whol
 fn salvage<'a>(surveys: &Surveys<'a>, slot: Slot) -> Placed<'a> {
     let copies = surveys.by_slot[slot.index()]
         .iter()
-        .filter(|(_, one)| one.state != SlotState::Absent);
-    let best = copies.max_by_key(|(_, one)| (one.state > SlotState::Staged, one.activated()));
+        .filter(|(_, record)| record.state != SlotState::Absent);
+    let best =
+        copies.max_by_key(|(_, record)| (record.state > SlotState::Staged, record.activated()));
     let (node, loss) = match best {
-        Some((node, one)) if one.state == SlotState::Staged => (Some(*node), Loss::IncompleteCopy),
+        Some((node, record)) if record.state == SlotState::Staged => {
+            (Some(*node), Loss::IncompleteCopy)
+        }
         Some((node, _)) => (Some(*node), Loss::OlderCopy),
         None => {
             let mut known = surveys.known_set(slot).into_iter();
@@ -184,15 +190,17 @@ fn spread_empty<'a>(surveys: &Surveys<'a>, placed: &mut [Placed<'a>]) {
             .or_else(|| Some(surveys.known.registered(node)?.weight));
         ranks.insert(node, (weight != Some(Weight::ZERO), false));
     }
-    for &node in placed.iter().flat_map(|one| &one.set) {
+    for &node in placed.iter().flat_map(|placement| &placement.set) {
         ranks
             .entry(node)
             .and_modify(|(_, has_slots)| *has_slots = true);
     }
     let best = ranks.values().max().copied();
     ranks.retain(|_, rank| Some(*rank) == best);
-    let unplaced = placed.iter_mut().filter(|one| one.set.is_empty());
-    for (one, &node) in unplaced.zip(ranks.keys().cycle()) {
-        one.set.push(node);
+    let unplaced = placed
+        .iter_mut()
+        .filter(|placement| placement.set.is_empty());
+    for (placement, &node) in unplaced.zip(ranks.keys().cycle()) {
+        placement.set.push(node);
     }
 }

@@ -144,7 +144,7 @@ impl<'a> Surveys<'a> {
             return Err("shows that it is not absent; omit one or the other".to_owned());
         }
         let count = self.by_slot.len();
-        for record in survey.records.iter().filter(|one| !one.is_blank()) {
+        for record in survey.records.iter().filter(|record| !record.is_blank()) {
             self.check_record(node, record, token)?;
             for slot in &record.slots {
                 let records = self.by_slot.get_mut(slot.index()).ok_or_else(|| {
@@ -159,7 +159,7 @@ impl<'a> Surveys<'a> {
     }
 
     fn check_record(&self, node: &NodeId, record: &Record, token: Token) -> Result<(), String> {
-        if let Some(newer) = record.activation.filter(|one| *one > token) {
+        if let Some(newer) = record.activation.filter(|activation| *activation > token) {
             return Err(format!(
                 "has the activation {newer}, which is above its own token; begin the recovery again \
                  with generation {}",
@@ -210,18 +210,18 @@ impl<'a> Surveys<'a> {
 
     fn find_unactivated(&self) -> BTreeSet<&'a NodeId> {
         let moves = self.known.external.moves.values();
-        let pending = moves.filter(|one| one.origin == Origin::Bootstrap);
-        let unactivated = pending.filter_map(|one| {
-            let survey = *self.by_node.get(one.target.as_ref()?)?;
+        let pending = moves.filter(|slot_move| slot_move.origin == Origin::Bootstrap);
+        let unactivated = pending.filter_map(|slot_move| {
+            let survey = *self.by_node.get(slot_move.target.as_ref()?)?;
             // An interrupted activation leaves some of the slots serving.
             let mut served = 0;
-            for record in survey.records.iter().filter(|it| !it.is_blank()) {
+            for record in survey.records.iter().filter(|record| !record.is_blank()) {
                 if record.state != SlotState::Serving {
                     return None;
                 }
                 served += record.slots.len();
             }
-            (served < one.slots.len().max(1)).then_some(&survey.node)
+            (served < slot_move.slots.len().max(1)).then_some(&survey.node)
         });
         unactivated.collect()
     }
@@ -233,7 +233,7 @@ impl<'a> Surveys<'a> {
             .slots
             .list(slot)
             .iter()
-            .filter_map(|one| known.by_handle(*one));
+            .filter_map(|handle| known.by_handle(*handle));
         members.map(|member| &member.node_id).collect()
     }
 }

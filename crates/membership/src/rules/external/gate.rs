@@ -71,7 +71,7 @@ impl<'a> Gate<'a> {
     pub(crate) fn new(state: &State, ring: &'a RingState) -> Self {
         let moves = &ring.external.moves;
         let first = moves.first_activations();
-        let mut unactivated = first.filter_map(|one| one.target.as_ref());
+        let mut unactivated = first.filter_map(|slot_move| slot_move.target.as_ref());
         let claimed = |task| {
             let active = moves.active().map(|(_, active)| active);
             active
@@ -81,10 +81,10 @@ impl<'a> Gate<'a> {
         let graces = ring
             .retained
             .iter()
-            .filter(|one| !one.kept.is_empty())
-            .map(|one| {
-                let left_ms = one.grace_left_ms(ring.config.grace_ms, state.ring_time_ms);
-                (MoveId(one.session.0), left_ms)
+            .filter(|copies| !copies.kept.is_empty())
+            .map(|copies| {
+                let left_ms = copies.grace_left_ms(ring.config.grace_ms, state.ring_time_ms);
+                (MoveId(copies.session.0), left_ms)
             });
         Self {
             ring,
@@ -92,45 +92,47 @@ impl<'a> Gate<'a> {
             fenced: ring
                 .external
                 .running()
-                .find(|(_, one)| one.fenced_since_ms.is_some()),
+                .find(|(_, slot_move)| slot_move.fenced_since_ms.is_some()),
             copies: claimed(Task::Copy),
             deletions: claimed(Task::Delete),
             grace_left_ms: graces.collect(),
         }
     }
 
-    pub(crate) fn wait(&self, id: MoveId, one: &Move) -> Option<Wait> {
+    pub(crate) fn wait(&self, id: MoveId, slot_move: &Move) -> Option<Wait> {
         let ring = self.ring;
-        if one.claim.is_some() {
+        if slot_move.claim.is_some() {
             return Some(Wait::Claimed);
         }
-        if one.task.restores_service() {
-            let dead = one
+        if slot_move.task.restores_service() {
+            let dead = slot_move
                 .target
                 .clone()
-                .filter(|node| one.is_first_activation() && ring.is_force_removed(node));
+                .filter(|node| slot_move.is_first_activation() && ring.is_force_removed(node));
             return dead.map(Wait::Down);
         }
         if let Some(&left_ms @ 1..) = self.grace_left_ms.get(&id) {
             return Some(Wait::Grace(left_ms));
         }
-        if ring.paused.is_some() && one.task != Task::CatchUp {
+        if ring.paused.is_some() && slot_move.task != Task::CatchUp {
             return Some(Wait::Paused);
         }
         // Until every member has accepted its slots, the map may be wrong.
         if let Some(node) = self.unactivated {
             return Some(Wait::Unactivated(node.clone()));
         }
-        if ring.held.is_some() && (one.task == Task::Delete || ring.overwrites_retained(one)) {
+        if ring.held.is_some()
+            && (slot_move.task == Task::Delete || ring.overwrites_retained(slot_move))
+        {
             return Some(Wait::Held);
         }
-        if let Some(wait) = ring.absence(one) {
+        if let Some(wait) = ring.absence(slot_move) {
             return Some(wait);
         }
         let limit = ring.external.concurrent_moves();
-        match (one.task, self.fenced) {
+        match (slot_move.task, self.fenced) {
             (Task::Fence, Some((other, _))) => Some(Wait::Fenced(*other)),
-            (Task::Delete, Some((other, fenced))) if one.overlaps(&fenced.slots) => {
+            (Task::Delete, Some((other, fenced))) if slot_move.overlaps(&fenced.slots) => {
                 Some(Wait::Fenced(*other))
             }
             (Task::Delete, _) if self.deletions >= MAX_DELETIONS => Some(Wait::Deletions),
@@ -151,26 +153,26 @@ impl RingState {
 
     /// The member that a move's next task waits for. A handover takes slots from a member in maintenance, so it
     /// does not wait for that.
-    pub(crate) fn absence(&self, one: &Move) -> Option<Wait> {
-        if let Some(node) = self.needed(one).find(|node| self.is_down(node)) {
+    pub(crate) fn absence(&self, slot_move: &Move) -> Option<Wait> {
+        if let Some(node) = self.needed(slot_move).find(|node| self.is_down(node)) {
             return Some(Wait::Down(node.clone()));
         }
         let is_maintained =
-            |node: &&NodeId| !one.is_handover && self.maintenance.contains_key(*node);
-        self.needed(one)
+            |node: &&NodeId| !slot_move.is_handover && self.maintenance.contains_key(*node);
+        self.needed(slot_move)
             .find(is_maintained)
             .cloned()
             .map(Wait::Maintenance)
     }
 
     /// A deletion needs its node and every replica. Other tasks need the target, and the old and new owners.
-    pub(crate) fn needed<'a>(&'a self, one: &'a Move) -> impl Iterator<Item = &'a NodeId> {
-        let (node, per_set) = match one.task {
-            Task::Delete => (&one.source, usize::MAX),
-            _ => (&one.target, 1),
+    pub(crate) fn needed<'a>(&'a self, slot_move: &'a Move) -> impl Iterator<Item = &'a NodeId> {
+        let (node, per_set) = match slot_move.task {
+            Task::Delete => (&slot_move.source, usize::MAX),
+            _ => (&slot_move.target, 1),
         };
         let handles = self
-            .sets_of(one)
+            .sets_of(slot_move)
             .flat_map(move |set| set.iter().take(per_set));
         let members = handles.filter_map(move |handle| self.by_handle(*handle));
         node.iter().chain(members.map(|member| &member.node_id))

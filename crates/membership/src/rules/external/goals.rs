@@ -33,7 +33,8 @@ impl GoalRules {
 
     /// Whether `goal` may replace the `planned` set of a slot. Only the `slots` layout leaves a choice of members.
     pub(crate) fn allow(&self, slot: Slot, planned: &[Handle], goal: &[Handle]) -> bool {
-        let may_leave = |one: &Handle| goal.contains(one) || !self.pins.contains(&(slot, *one));
+        let may_leave =
+            |handle: &Handle| goal.contains(handle) || !self.pins.contains(&(slot, *handle));
         has_same_members(planned, goal)
             || (self.settled.config.strategy.is_slots()
                 && self.constraints.check(goal).is_ok()

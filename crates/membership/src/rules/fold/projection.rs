@@ -98,7 +98,7 @@ pub(crate) fn apply(ring: &RingState, expected: &mut Expected, change: &Change) 
         }
         Change::Replication { to, .. } => expected.replication = *to,
         Change::DrainZone { zone, .. } => {
-            expected.members.retain(|_, one| one.0 != *zone);
+            expected.members.retain(|_, member| member.0 != *zone);
         }
         Change::Zone { node, zone, .. } => {
             if let Some(known) = expected.members.get_mut(node) {

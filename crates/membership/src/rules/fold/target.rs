@@ -56,7 +56,7 @@ impl Fold {
                 continue;
             }
             let place = |list: &List| {
-                let place = |held: &Handle| list.iter().position(|one| one == held);
+                let place = |held: &Handle| list.iter().position(|handle| handle == held);
                 old.iter().find_map(place)
             };
             let holder = place(&list).or_else(|| {
@@ -83,9 +83,15 @@ impl Fold {
         rules: &Rules,
         slot: Slot,
     ) -> Option<List> {
-        let candidate = |handle: Handle| self.candidates.iter().find(|one| one.handle == handle);
+        let candidate = |handle: Handle| {
+            self.candidates
+                .iter()
+                .find(|candidate| candidate.handle == handle)
+        };
         let spread = |list: &List| {
-            let zones = list.iter().filter_map(|one| Some(&candidate(*one)?.zone));
+            let zones = list
+                .iter()
+                .filter_map(|handle| Some(&candidate(*handle)?.zone));
             zones.collect::<BTreeSet<&Zone>>().len()
         };
         let pins = rules.pins.iter().chain(&rules.owners);
@@ -93,7 +99,8 @@ impl Fold {
             .filter(|pin| pin.slot == slot)
             .map(|pin| pin.handle)
             .collect();
-        let may_hold = |held: &&Handle| candidate(**held).is_some_and(|one| one.weight.get() > 0);
+        let may_hold =
+            |held: &&Handle| candidate(**held).is_some_and(|candidate| candidate.weight.get() > 0);
         old.iter().filter(may_hold).find_map(|held| {
             let places = (0..list.len())
                 .rev()

@@ -55,12 +55,12 @@ fn plan(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Option<Plan> {
     for member in ring
         .members
         .values()
-        .filter(|it| it.state == MemberState::Active && it.weight.get() > 0)
+        .filter(|member| member.state == MemberState::Active && member.weight.get() > 0)
     {
         // An older estimate of the room would miss the copies that the last change has left.
         let size = sizes
             .current(&member.node_id, now_ms)
-            .filter(|it| it.epoch >= ring.layout_epoch)?;
+            .filter(|size| size.epoch >= ring.layout_epoch)?;
         // The other half covers errors of the estimates, and writes during the copy.
         room.free_bytes.insert(member.handle, size.room_bytes? / 2);
         nodes.push(Node {

@@ -20,7 +20,7 @@ pub(super) fn next(ring: &RingState, movers: &mut Movers) -> Option<ExternalComm
     if let Some((&id, _)) = ring
         .external
         .running()
-        .find(|(_, one)| is_misdirected(ring, one))
+        .find(|(_, slot_move)| is_misdirected(ring, slot_move))
     {
         return Some(ExternalCommand::Redirect { id });
     }
@@ -56,7 +56,7 @@ fn goals<'a>(
     planned: impl Iterator<Item = (&'a Slot, &'a List)>,
 ) -> Vec<SlotChange> {
     let changes = running.changes.iter().filter_map(|id| ring.changes.get(id));
-    let only_repairs = { changes }.all(|one| one.change.forced_removal().is_some());
+    let only_repairs = { changes }.all(|record| record.change.forced_removal().is_some());
     let (dead, mut planner) = (ring.dead_handles(), None);
     let mut goals = Vec::new();
     for (&slot, planned) in planned {
@@ -70,7 +70,7 @@ fn goals<'a>(
             continue;
         }
         let lacks_replica =
-            current.len() < planned.len() || current.iter().any(|one| dead.contains(one));
+            current.len() < planned.len() || current.iter().any(|handle| dead.contains(handle));
         let mut to = planned.clone();
         for arrival in without(planned, current) {
             // Maintenance is short, so only a missing replica is worth a detour around it.
@@ -113,17 +113,19 @@ impl Planner {
             .rules
             .candidates
             .iter()
-            .filter(|one| !goal.contains(&one.handle) && one.weight.get() > 0)
-            .filter(|one| current.contains(&one.handle) || !ring.is_away(one.handle))
-            .filter(|one| self.rules.allow(slot, &goal, &with(one.handle)))
-            .min_by_key(|one| {
-                let load = self.loads.get(&one.handle).map_or(0, |load| load + 1);
+            .filter(|candidate| !goal.contains(&candidate.handle) && candidate.weight.get() > 0)
+            .filter(|candidate| {
+                current.contains(&candidate.handle) || !ring.is_away(candidate.handle)
+            })
+            .filter(|candidate| self.rules.allow(slot, &goal, &with(candidate.handle)))
+            .min_by_key(|candidate| {
+                let load = self.loads.get(&candidate.handle).map_or(0, |load| load + 1);
                 (
-                    !current.contains(&one.handle),
-                    (load << 20) / u64::from(one.weight.get()),
+                    !current.contains(&candidate.handle),
+                    (load << 20) / u64::from(candidate.weight.get()),
                 )
             });
-        let Some(member) = best.map(|one| one.handle) else {
+        let Some(member) = best.map(|candidate| candidate.handle) else {
             return goal;
         };
         *self.loads.entry(member).or_default() += 1;

@@ -25,7 +25,11 @@ pub(super) fn unblock(ring: &RingState) -> Option<ExternalCommand> {
 pub(super) fn next(ring: &RingState, reports: &mut Reports) -> Option<ExternalCommand> {
     let external = &ring.external;
     let running = external.handovers().count();
-    if running >= MAX_HANDOVERS || external.handovers().any(|one| is_advancing(ring, one)) {
+    if running >= MAX_HANDOVERS
+        || external
+            .handovers()
+            .any(|slot_move| is_advancing(ring, slot_move))
+    {
         return None;
     }
     {
@@ -86,11 +90,11 @@ fn from_maintained(ring: &RingState, derived: &Derived) -> impl Iterator<Item = 
         let taker = heirs(ring, slot)
             .iter()
             .filter_map(|heir| ring.by_handle(*heir))
-            .min_by_key(|one| {
-                let count = derived.owned(one.handle) + given.get(&one.handle).unwrap_or(&0) + 1;
+            .min_by_key(|heir| {
+                let count = derived.owned(heir.handle) + given.get(&heir.handle).unwrap_or(&0) + 1;
                 (
-                    one.state == MemberState::Draining,
-                    (count << 20) / u64::from(one.weight.get().max(1)),
+                    heir.state == MemberState::Draining,
+                    (count << 20) / u64::from(heir.weight.get().max(1)),
                 )
             })?;
         *given.entry(taker.handle).or_default() += 1;
