@@ -52,7 +52,7 @@ fn sentence(world: &World, code: Code) -> String {
     );
     found
         .iter()
-        .find(|one| one.code() == code)
+        .find(|condition| condition.code() == code)
         .unwrap()
         .to_string()
 }

@@ -132,7 +132,7 @@ fn no_slot_fails_over_when_no_successor_would_reach_a_quorum() {
     assert_eq!(commands, []);
     let causes = stopped(&world)
         .into_iter()
-        .map(|one| (one.cause, one.recoverable));
+        .map(|outage| (outage.cause, outage.recoverable));
     assert_eq!(
         causes.collect::<Vec<_>>(),
         [(OutageCause::OwnerCutOff, false); 3]
@@ -153,7 +153,7 @@ fn a_node_with_outdated_data_loses_ownership_and_does_not_count_toward_a_failove
     world.falls_silent(&id("b"));
     run(&mut world, BOUND_MS, old);
     assert!(world.owns(&id("b")), "only c could vouch for the writes");
-    assert!(stopped(&world).iter().any(|one| !one.recoverable));
+    assert!(stopped(&world).iter().any(|outage| !outage.recoverable));
     run(&mut world, 5_000, |_, _| ());
     assert_eq!(stopped(&world), []);
 }
@@ -228,7 +228,7 @@ fn a_failover_that_a_connected_replica_never_seals_stops_counting_as_recoverable
     run(&mut world, BOUND_MS, unproven);
     for _ in 0..40 {
         run(&mut world, 250, unproven);
-        assert!(stopped(&world).iter().any(|one| !one.recoverable));
+        assert!(stopped(&world).iter().any(|outage| !outage.recoverable));
     }
     run(&mut world, 10_000, |_, _| ());
     assert_eq!(stopped(&world), []);
@@ -296,8 +296,8 @@ fn every_kind_of_slot_outage_reports_when_it_began() {
             &world.reports,
             world.now_ms,
         );
-        let outage = found.iter().find(|one| one.code() == code);
-        let Some(Since::AgoMs(ago_ms)) = outage.and_then(|one| one.since) else {
+        let outage = found.iter().find(|condition| condition.code() == code);
+        let Some(Since::AgoMs(ago_ms)) = outage.and_then(|condition| condition.since) else {
             panic!("{code:?}: {found:?}");
         };
         assert!(ago_ms.abs_diff(BOUND_MS) < 2_000, "{code:?}: {ago_ms}");

@@ -110,7 +110,7 @@ impl Loaded {
             for node in ring
                 .members
                 .keys()
-                .filter(|it| !world.suite.silent.contains(*it))
+                .filter(|node| !world.suite.silent.contains(*node))
             {
                 let mut report = self.traffic.report(ring, node, world.now_ms);
                 (self.edit)(node, &mut report);
@@ -151,7 +151,7 @@ impl Loaded {
 
 fn replica_sets(table: &SlotTable) -> Vec<Vec<u16>> {
     let set = |slot| {
-        let mut set: Vec<_> = table.list(slot).iter().map(|one| one.0).collect();
+        let mut set: Vec<_> = table.list(slot).iter().map(|handle| handle.0).collect();
         set.sort_unstable();
         set
     };
@@ -229,13 +229,14 @@ fn pinned_owners_are_applied_and_kept_without_moving_other_slots_back() {
     let a = ring.members[&id("a")].handle;
     let slots = ring.slots.slots();
     let pinned: Vec<_> = slots
-        .filter(|it| ring.slots.list(*it)[1..].contains(&a))
+        .filter(|slot| ring.slots.list(*slot)[1..].contains(&a))
         .take(20)
         .collect();
     loaded.pin_owner("a", &pinned);
     loaded.run(10);
     let slots = ring.slots.slots();
-    let moved = slots.filter(|it| loaded.ring().slots.list(*it)[0] != ring.slots.list(*it)[0]);
+    let moved =
+        slots.filter(|slot| loaded.ring().slots.list(*slot)[0] != ring.slots.list(*slot)[0]);
     assert_eq!(moved.collect::<Vec<_>>(), pinned);
 
     loaded.edit = |_, _| {};
@@ -244,7 +245,7 @@ fn pinned_owners_are_applied_and_kept_without_moving_other_slots_back() {
     assert!(
         pinned
             .iter()
-            .all(|it| loaded.ring().slots.list(*it)[0] == a)
+            .all(|slot| loaded.ring().slots.list(*slot)[0] == a)
     );
 }
 

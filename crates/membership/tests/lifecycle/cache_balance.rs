@@ -66,10 +66,14 @@ impl Fleet {
     }
 
     fn receives(&self, node: &NodeId) -> bool {
-        let round = self.ring().transition.as_ref().filter(|one| one.balances);
+        let round = self
+            .ring()
+            .transition
+            .as_ref()
+            .filter(|transition| transition.balances);
         round
             .zip(self.ring().members.get(node))
-            .is_some_and(|(round, one)| round.lists(one.handle))
+            .is_some_and(|(round, member)| round.lists(member.handle))
     }
 
     fn report(&mut self, node: &NodeId) {
@@ -125,7 +129,7 @@ impl Fleet {
             .world
             .nodes
             .values()
-            .filter(|one| self.receives(one.id()))
+            .filter(|node| self.receives(node.id()))
         {
             let is_copied = node
                 .staging
@@ -195,10 +199,10 @@ fn losses() -> [(WarmUpLoss, Cause); 6] {
         loss
     };
     [
-        (of(|it| it.unreadable = 1), Cause::Unreadable),
-        (of(|it| it.full = 1), Cause::Full),
-        (of(|it| it.evicted = 1), Cause::Full),
-        (of(|it| it.too_large = 1), Cause::TooLarge),
+        (of(|dropped| dropped.unreadable = 1), Cause::Unreadable),
+        (of(|dropped| dropped.full = 1), Cause::Full),
+        (of(|dropped| dropped.evicted = 1), Cause::Full),
+        (of(|dropped| dropped.too_large = 1), Cause::TooLarge),
         // An agent of 0.3.0 gives no reason.
         (of(|_| ()), Cause::Lost),
         (
@@ -218,7 +222,7 @@ fn each_measure_is_evened_out_and_a_join_keeps_the_result() {
         fleet.settle();
         assert!(fleet.traffic.skew(fleet.ring()) < 1_150, "{by:?}");
         let mut rounds = fleet.ring().balance.rounds.iter();
-        assert!(rounds.all(|one| one.moved.len() == one.moves.slot_count()));
+        assert!(rounds.all(|round| round.moved.len() == round.moves.slot_count()));
 
         let before = fleet.ring().slots.clone();
         fleet.world.join("x").unwrap();

@@ -215,7 +215,10 @@ fn the_drops_of_a_source_count_only_if_the_change_rolls_back() {
         }
         world.run_to_rest();
         let cold = world.ring_state().changes[&change].cold;
-        assert_eq!(cold.map(|it| it.dropped), rolls_back.then(|| unreadable(3)));
+        assert_eq!(
+            cold.map(|cold| cold.dropped),
+            rolls_back.then(|| unreadable(3))
+        );
     }
 }
 
@@ -270,7 +273,7 @@ fn a_join_that_rolls_back_keeps_the_counts_of_its_node() {
         world.ring_command(RingCommand::Abort { change }).unwrap();
         world.run_to_rest();
         let cold = world.ring_state().changes[&change].cold;
-        assert_eq!(cold.map(|it| it.dropped), expected);
+        assert_eq!(cold.map(|cold| cold.dropped), expected);
     }
 }
 

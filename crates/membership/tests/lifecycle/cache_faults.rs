@@ -95,7 +95,7 @@ fn a_dead_owner_is_removed_within_20_s_also_during_another_changes_warm_up_or_so
         world.run_to_rest();
         assert!(join.is_none() || world.owns(&id("x")));
         let mut changes = world.ring_state().changes.values();
-        assert!(changes.all(|one| one.phase == ChangePhase::Done && one.cold.is_none()));
+        assert!(changes.all(|record| record.phase == ChangePhase::Done && record.cold.is_none()));
     }
 }
 

@@ -40,7 +40,7 @@ fn phase(world: &World, change: ChangeId) -> ChangePhase {
 }
 
 fn requeues(commands: &[RingCommand]) -> usize {
-    let is_requeue = |one: &&RingCommand| matches!(one, RingCommand::Requeue { .. });
+    let is_requeue = |command: &&RingCommand| matches!(command, RingCommand::Requeue { .. });
     commands.iter().filter(is_requeue).count()
 }
 
@@ -97,8 +97,11 @@ fn a_drain_keeps_its_finished_copies_unless_the_second_leaver_is_full() {
         let fault = |node: &str, report: &mut Report| {
             if node == "a2" {
                 // All copies but one are done.
-                let incoming = report.slots.iter_mut().filter(|one| one.copied.is_some());
-                incoming.take(1).for_each(|one| one.copied = None);
+                let incoming = report
+                    .slots
+                    .iter_mut()
+                    .filter(|progress| progress.copied.is_some());
+                incoming.take(1).for_each(|progress| progress.copied = None);
                 report.full = is_full;
             }
         };
@@ -215,24 +218,27 @@ fn cache_at(rf: u8, change: &str, step: Step) -> World {
 #[ignore = "slow"]
 fn a_cache_slot_is_served_while_any_replica_runs_whichever_two_nodes_fail_in_a_change() {
     let nodes = ["a1", "a2", "a3", "a4", "a5"];
-    let pairs = (0..5).flat_map(|one| (0..=one).map(move |other| [nodes[one], nodes[other]]));
+    let pairs = (0..5).flat_map(|first| (0..=first).map(move |other| [nodes[first], nodes[other]]));
     let (mut promotions, mut rollbacks) = (0, 0);
     for victims in pairs {
         for (rf, change) in [(2, "join"), (2, "drain"), (2, "remove"), (3, "drain")] {
             for step in [Step::Copying, Step::Joint, Step::Switched] {
                 let mut world = cache_at(rf, change, step);
-                victims.iter().for_each(|one| world.falls_silent(&id(one)));
+                victims
+                    .iter()
+                    .for_each(|victim| world.falls_silent(&id(victim)));
                 let commands = idle(&mut world, 40_000);
-                let is_promotion = |one: &&_| matches!(one, RingCommand::PromoteIncoming { .. });
+                let is_promotion =
+                    |command: &&_| matches!(command, RingCommand::PromoteIncoming { .. });
                 promotions += commands.iter().filter(is_promotion).count();
                 rollbacks += requeues(&commands);
                 let ring = world.ring_state();
-                for slot in stopped(&world).into_iter().flat_map(|one| one.slots) {
+                for slot in stopped(&world).into_iter().flat_map(|outage| outage.slots) {
                     let sets = ring.sets(slot);
                     let replicas = sets.old.iter().chain(sets.read_set());
-                    let mut members = replicas.map(|one| ring.by_handle(*one).unwrap());
+                    let mut members = replicas.map(|handle| ring.by_handle(*handle).unwrap());
                     assert!(
-                        !members.any(|one| is_up(&world, one.node_id.as_str())),
+                        !members.any(|member| is_up(&world, member.node_id.as_str())),
                         "{victims:?} at {step:?} of a {change}, rf {rf}: {sets:?}"
                     );
                 }

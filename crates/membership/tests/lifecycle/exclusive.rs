@@ -149,7 +149,9 @@ impl Ring {
                 let stuck: Vec<_> = slots.filter(|slot| self.stuck.contains(slot)).collect();
                 if !stuck.is_empty() {
                     let answer = self.answer.progress(stuck);
-                    report.moves.extend(answer.map(|one| (order.batch.id, one)));
+                    report
+                        .moves
+                        .extend(answer.map(|progress| (order.batch.id, progress)));
                 } else if order.batch.owner == *node && self.releases {
                     let terms = order
                         .batch
@@ -316,7 +318,7 @@ fn a_joiner_that_owns_slots_stays_when_another_member_dies() {
     let change = ring.half_done(join());
     let removal = ring.dies("c");
     assert_eq!(
-        [change, removal].map(|one| ring.phase(one)),
+        [change, removal].map(|id| ring.phase(id)),
         [ChangePhase::Done, ChangePhase::Done]
     );
     assert_eq!(ring.get().members[&id("d")].state, MemberState::Active);
@@ -645,7 +647,7 @@ fn the_slots_of_a_service_without_a_lease_count_as_unavailable() {
     let found = outages(ring.get(), &ring.reports, ring.now_ms);
     let found: Vec<_> = found
         .iter()
-        .map(|one| (one.node.clone(), one.slots.len()))
+        .map(|outage| (outage.node.clone(), outage.slots.len()))
         .collect();
     assert_eq!(found, [(id("c"), ring.get().shares()[&id("c")].1 as usize)]);
 }

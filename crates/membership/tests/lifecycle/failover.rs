@@ -277,7 +277,7 @@ fn the_status_names_slots_that_cannot_fail_over() {
     assert!(
         waits
             .iter()
-            .any(|one| one.contains("reject writes") && one.contains("start a")),
+            .any(|wait| wait.contains("reject writes") && wait.contains("start a")),
         "{waits:?}"
     );
 }

@@ -117,7 +117,7 @@ fn automatic_removal_spares_a_node_that_may_hold_the_only_copy_of_a_write() {
             .ring_state()
             .changes
             .values()
-            .all(|one| one.change.forced_removal().is_none())
+            .all(|record| record.change.forced_removal().is_none())
     );
     run(&mut world, 2_000, |_, _| ());
     assert!(is_removed(&world));
@@ -158,9 +158,10 @@ fn with_two_dead_nodes_the_advice_names_the_one_that_was_not_declared_dead() {
     );
     let dead = found
         .iter()
-        .filter(|one| one.code() == Code::NodeDeclaredDead);
+        .filter(|condition| condition.code() == Code::NodeDeclaredDead);
     assert_eq!(
-        dead.map(|one| one.node.clone()).collect::<Vec<_>>(),
+        dead.map(|condition| condition.node.clone())
+            .collect::<Vec<_>>(),
         [Some(id("b"))]
     );
 }

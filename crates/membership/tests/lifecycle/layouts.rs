@@ -194,7 +194,7 @@ fn after_every_change_the_replica_sets_match_what_the_layout_computes() {
     let zone = Zone::new("z3").unwrap();
     for config in RANKED
         .into_iter()
-        .flat_map(|one| [durable(one), cache(one, 2)])
+        .flat_map(|strategy| [durable(strategy), cache(strategy, 2)])
     {
         let mut world = ring(config, 0..7);
         for change in [

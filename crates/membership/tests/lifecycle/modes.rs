@@ -44,7 +44,7 @@ type Row = (
 const ROWS: [Row; 11] = [
     (
         "[Change rf](../operations/rings.md)",
-        |it| it.rf_changes,
+        |capabilities| capabilities.rf_changes,
         |mode| {
             let to = Replication { rf: 3, w: 2, r: 2 };
             World::new(config(mode))
@@ -54,7 +54,7 @@ const ROWS: [Row; 11] = [
     ),
     (
         "Double the slots, or change the hash",
-        |it| it.conversions,
+        |capabilities| capabilities.conversions,
         |mode| {
             command(
                 mode,
@@ -68,17 +68,17 @@ const ROWS: [Row; 11] = [
     ),
     (
         "The [layout](../operations/layouts.md) `rendezvous`, and changing the layout",
-        |it| it.computed_layouts,
-        |mode| create(mode, |it| it.strategy = Strategy::Rendezvous),
+        |capabilities| capabilities.computed_layouts,
+        |mode| create(mode, |config| config.strategy = Strategy::Rendezvous),
     ),
     (
         "The layout `jump`",
-        |it| it.jump_layout,
-        |mode| create(mode, |it| it.strategy = Strategy::Jump),
+        |capabilities| capabilities.jump_layout,
+        |mode| create(mode, |config| config.strategy = Strategy::Jump),
     ),
     (
         "[Balance by load](../operations/balance.md)",
-        |it| it.balancing,
+        |capabilities| capabilities.balancing,
         |mode| {
             command(
                 mode,
@@ -92,17 +92,21 @@ const ROWS: [Row; 11] = [
     ),
     (
         "A warm-up",
-        |it| it.warms_up.then_some(()).ok_or(""),
-        |mode| create(mode, |it| it.warm_up = WarmUp::Time { time_ms: 1_000 }),
+        |capabilities| capabilities.warms_up.then_some(()).ok_or(""),
+        |mode| {
+            create(mode, |config| {
+                config.warm_up = WarmUp::Time { time_ms: 1_000 }
+            })
+        },
     ),
     (
         "A safety window",
-        |it| it.safety_window,
-        |mode| create(mode, |it| it.safety_window_ms = Some(5_000)),
+        |capabilities| capabilities.safety_window,
+        |mode| create(mode, |config| config.safety_window_ms = Some(5_000)),
     ),
     (
         "Failure detection and automatic removal",
-        |it| it.failure_detection,
+        |capabilities| capabilities.failure_detection,
         |mode| {
             command(
                 mode,
@@ -115,7 +119,7 @@ const ROWS: [Row; 11] = [
     ),
     (
         "[Maintenance](../operations/maintenance.md) with one replica",
-        |it| it.single_maintenance,
+        |capabilities| capabilities.single_maintenance,
         |mode| {
             command(
                 mode,
@@ -129,7 +133,7 @@ const ROWS: [Row; 11] = [
     ),
     (
         "Rebuild a node",
-        |it| it.rebuilds,
+        |capabilities| capabilities.rebuilds,
         |mode| {
             command(
                 mode,
@@ -142,7 +146,7 @@ const ROWS: [Row; 11] = [
     ),
     (
         "Nodes that join and drain themselves",
-        |it| it.self_service,
+        |capabilities| capabilities.self_service,
         |mode| command(mode, RingCommand::SetSelfService { allowed: true }),
     ),
 ];
@@ -214,7 +218,7 @@ fn raw_reads(path: &Path) -> Vec<String> {
     let is_raw = |line: &&str| {
         ["config.kind", "config.external", ".exclusive"]
             .iter()
-            .any(|it| line.contains(it))
+            .any(|field| line.contains(field))
     };
     code.lines()
         .filter(is_raw)

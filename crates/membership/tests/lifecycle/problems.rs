@@ -70,7 +70,9 @@ fn a_cache_join_waits_while_a_node_reports_a_blocking_problem_but_not_for_a_warn
             &world.reports,
             world.now_ms,
         );
-        let problem = found.iter().find(|one| one.code() == Code::NodeProblem);
+        let problem = found
+            .iter()
+            .find(|condition| condition.code() == Code::NodeProblem);
         assert_eq!(problem.unwrap().node, NodeId::new(node).ok());
         report(&mut world, node, Some(Severity::Warning));
         run(&mut world, 60);

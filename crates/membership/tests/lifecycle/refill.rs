@@ -94,7 +94,7 @@ fn reports(world: &World, code: Code) -> bool {
         &world.reports,
         world.now_ms,
     );
-    found.iter().any(|one| one.code() == code)
+    found.iter().any(|condition| condition.code() == code)
 }
 
 fn may_restart(world: &World, name: &str) -> bool {
@@ -112,12 +112,13 @@ fn is_whole(world: &World) -> bool {
     let ring = world.ring_state();
     ring.slots.slots().all(|slot| {
         let mut replicas = ring.slots.list(slot).iter();
-        replicas.all(|one| world.nodes[&ring.by_handle(*one).unwrap().node_id].has_entries(slot))
+        replicas
+            .all(|handle| world.nodes[&ring.by_handle(*handle).unwrap().node_id].has_entries(slot))
     })
 }
 
 fn finish(world: &mut World) {
-    world.nodes.values_mut().for_each(|one| one.slow = false);
+    world.nodes.values_mut().for_each(|node| node.slow = false);
     world.nodes_act();
     world.run_to_rest();
     assert!(!reports(world, Code::ReplicaRefilling));
@@ -288,7 +289,7 @@ fn slots_whose_replicas_are_all_empty_open_cold_and_are_reported_for_an_hour() {
     MEMBERS.iter().for_each(|name| empty(&mut world, name));
     finish(&mut world);
     let cold = world.ring_state().refills.cold.values();
-    assert_eq!(cold.map(|one| one.without_source).sum::<u32>(), 16);
+    assert_eq!(cold.map(|cold| cold.without_source).sum::<u32>(), 16);
     world.prepare(|state| state.ring_time_ms += COLD_REPORT_MS - 10_000);
     assert!(reports(&world, Code::ReplicaCold));
     world.run_until("the end of the report", |world| {
@@ -427,7 +428,7 @@ fn refills_begin_once_a_running_ring_gets_a_warm_up() {
 /// The replicas of slot 0, owner first.
 fn replicas(world: &World) -> Vec<String> {
     let ring = world.ring_state();
-    let name = |one: &Handle| ring.by_handle(*one).unwrap().node_id.to_string();
+    let name = |handle: &Handle| ring.by_handle(*handle).unwrap().node_id.to_string();
     ring.slots.list(Slot(0)).iter().map(name).collect()
 }
 
@@ -580,7 +581,7 @@ fn a_new_owner_that_fails_in_the_soak_is_succeeded_by_a_replica_with_all_keys() 
             .unwrap();
         let names: Vec<_> = new
             .iter()
-            .map(|one| ring.by_handle(*one).unwrap().node_id.clone())
+            .map(|handle| ring.by_handle(*handle).unwrap().node_id.clone())
             .collect();
         entries(&mut world, names[lacking].as_str()).gaps.skipped = [slot].into();
         world.falls_silent(&names[0]);
@@ -625,8 +626,9 @@ fn owners(world: &World) -> Vec<Option<Handle>> {
 fn owners_are_whole(world: &World) -> bool {
     let ring = world.ring_state();
     let owners = ring.slots.slots().zip(owners(world).into_iter().flatten());
-    { owners }
-        .all(|(slot, one)| world.nodes[&ring.by_handle(one).unwrap().node_id].has_entries(slot))
+    { owners }.all(|(slot, handle)| {
+        world.nodes[&ring.by_handle(handle).unwrap().node_id].has_entries(slot)
+    })
 }
 
 #[test]
@@ -661,7 +663,7 @@ fn a_planned_change_of_owner_first_brings_over_the_keys_that_a_replica_has_dropp
                 assert!(owners_are_whole(world), "{event} at rf {rf}");
                 let ring = world.ring_state();
                 ring.transition.is_none()
-                    && ring.changes.values().all(|one| one.phase.ended())
+                    && ring.changes.values().all(|record| record.phase.ended())
                     && match event {
                         "join" => world.owns(&id("x")),
                         "load" => true,
@@ -715,7 +717,7 @@ fn a_failover_does_not_wait_for_dropped_keys() {
             drop_keys(&mut world);
         }
         if is_leaving {
-            world.nodes.values_mut().for_each(|one| one.slow = true);
+            world.nodes.values_mut().for_each(|node| node.slow = true);
             world.drain("a").unwrap();
             until_step(&mut world, Step::Copying);
         }
@@ -724,7 +726,7 @@ fn a_failover_does_not_wait_for_dropped_keys() {
         world.now_ms - began
     };
     for is_leaving in [false, true] {
-        let [with, without] = [true, false].map(|it| duration(it, is_leaving));
+        let [with, without] = [true, false].map(|has_dropped| duration(has_dropped, is_leaving));
         // Stopping the refill takes one log entry.
         assert!(with <= without + 100, "{with} > {without} ms");
     }

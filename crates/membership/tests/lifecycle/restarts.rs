@@ -142,7 +142,7 @@ fn a_node_hands_over_every_slot_at_every_step_of_a_join_of_three() {
             commands.extend(idle(&mut world, 15_000));
             assert_eq!(stopped(&world), []);
             assert!(!has_failover(&commands));
-            let is_requeue = |one: &RingCommand| matches!(one, RingCommand::Requeue { .. });
+            let is_requeue = |command: &RingCommand| matches!(command, RingCommand::Requeue { .. });
             assert!(
                 *step >= Step::Joint || !commands.iter().any(is_requeue),
                 "the copies were discarded for {node} at {step}"
@@ -223,7 +223,8 @@ fn nodes_that_all_stopped_can_be_started_one_by_one_gated_on_readiness() {
                 let lists = ring.slots.slots().map(|slot| ring.slots.list(slot));
                 let owners = lists.filter(|list| list.contains(&handle));
                 let owners = owners.map(|list| ring.by_handle(list[0]).unwrap().node_id.as_str());
-                report.catching_up = owners.filter(|one| !SIX[..=at].contains(one)).count() as u32;
+                report.catching_up =
+                    owners.filter(|owner| !SIX[..=at].contains(owner)).count() as u32;
             });
         }
         assert!(directive_of(&mut world, node).ready, "{node}");
@@ -249,11 +250,17 @@ fn a_node_that_is_away_for_maintenance_does_not_count_toward_write_quorums() {
     world.falls_silent(&id("b1"));
     idle(&mut world, 15_000);
     let outages = stopped(&world);
-    assert_eq!(outages.iter().map(|one| one.slots.len()).sum::<usize>(), 32);
+    assert_eq!(
+        outages
+            .iter()
+            .map(|outage| outage.slots.len())
+            .sum::<usize>(),
+        32
+    );
     assert!(
         outages
             .iter()
-            .any(|one| one.cause == OutageCause::NoWriteQuorum)
+            .any(|outage| outage.cause == OutageCause::NoWriteQuorum)
     );
 }
 
@@ -427,7 +434,7 @@ fn an_empty_directory_replaces_a_member_only_after_an_operator_declares_the_loss
 fn has_condition(world: &World, code: Code) -> bool {
     let ring = world.ring_state();
     let found = conditions(&world.state, ring, &world.reports, world.now_ms);
-    found.iter().any(|one| one.code() == code)
+    found.iter().any(|condition| condition.code() == code)
 }
 
 #[test]

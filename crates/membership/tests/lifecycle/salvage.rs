@@ -110,7 +110,7 @@ fn fail(world: &mut World, source: &NodeId, source_dies: bool, victim: &NodeId) 
     }
     commands
         .iter()
-        .any(|one| matches!(one, RingCommand::Salvage { .. }))
+        .any(|command| matches!(command, RingCommand::Salvage { .. }))
 }
 
 #[test]
@@ -126,11 +126,14 @@ fn a_working_owner_keeps_the_slots_that_their_source_has_lost_and_the_changes_st
             ("replace a x, join y", "bcdxy"),
         ] {
             let moves = moves(&soaking(NEWEST, strategy, changes));
-            let sources: BTreeSet<_> = moves.iter().map(|one| &one.1).collect();
-            let victims: BTreeSet<_> = moves.iter().map(|one| &one.2).collect();
+            let sources: BTreeSet<_> = moves.iter().map(|moved| &moved.1).collect();
+            let victims: BTreeSet<_> = moves.iter().map(|moved| &moved.2).collect();
             let mut salvages = 0;
-            for (source, dies) in sources.iter().flat_map(|one| [(one, false), (one, true)]) {
-                for victim in victims.iter().filter(|one| *one != source) {
+            for (source, dies) in sources
+                .iter()
+                .flat_map(|source| [(source, false), (source, true)])
+            {
+                for victim in victims.iter().filter(|victim| *victim != source) {
                     println!("{strategy:?}, {changes}: {source} (dies: {dies}) and {victim}");
                     let mut world = soaking(NEWEST, strategy, changes);
                     if !fail(&mut world, source, dies, victim) {
@@ -252,11 +255,11 @@ fn pins_follow_a_salvaged_replacement_and_new_ones_are_accepted() {
 #[test]
 fn a_failed_owner_must_later_delete_the_slots_that_returned() {
     let mut world = soaking(NEWEST, Strategy::Slots, "drain d");
-    let returned = moves(&world).into_iter().filter(|one| one.2 == id("a"));
+    let returned = moves(&world).into_iter().filter(|moved| moved.2 == id("a"));
     assert!(fail(&mut world, &id("d"), false, &id("a")));
     let mut retained = world.ring_state().retained.iter();
-    let copies = retained.find(|one| one.node == id("a")).unwrap();
-    assert_eq!(copies.kept, returned.map(|one| one.0).collect());
+    let copies = retained.find(|copies| copies.node == id("a")).unwrap();
+    assert_eq!(copies.kept, returned.map(|moved| moved.0).collect());
 }
 
 #[test]

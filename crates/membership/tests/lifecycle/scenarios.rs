@@ -120,7 +120,10 @@ impl Stage {
             // Finish the conversion with evidence from the named members, whatever their real state.
             "finish" => {
                 let ring = self.world().ring_state().clone();
-                let begun = ring.conversion.as_ref().map_or(Epoch(0), |one| one.begun);
+                let begun = ring
+                    .conversion
+                    .as_ref()
+                    .map_or(Epoch(0), |conversion| conversion.begun);
                 let evidence = words[1..].iter().map(|name| {
                     let node = NodeId::new(name).unwrap();
                     NodeEvidence {
@@ -376,7 +379,7 @@ impl Stage {
             step => {
                 let step = Step::ALL
                     .into_iter()
-                    .find(|one| one.as_str() == step)
+                    .find(|known| known.as_str() == step)
                     .unwrap();
                 world.run_until(step.as_str(), |world| {
                     let running = world.ring_state().transition.as_ref();

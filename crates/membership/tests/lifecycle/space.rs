@@ -65,13 +65,16 @@ fn codes(world: &World) -> Vec<Code> {
         &world.reports,
         world.now_ms,
     );
-    found.iter().map(|one| one.code()).collect()
+    found.iter().map(|condition| condition.code()).collect()
 }
 
 fn short_for(world: &World, command: &RingCommand) -> Vec<String> {
     let ring = world.ring_state();
     let shortages = Disks::of(ring, &world.reports).shortages(ring.clone(), command);
-    shortages.iter().map(|one| one.node.to_string()).collect()
+    shortages
+        .iter()
+        .map(|shortage| shortage.node.to_string())
+        .collect()
 }
 
 fn short(world: &World, change: Change) -> Vec<String> {
@@ -125,7 +128,7 @@ fn a_doubling_needs_room_for_the_halves_that_its_layout_reassigns() {
     assert!(received > 0);
     let found: Vec<_> = found
         .iter()
-        .map(|one| (one.node.as_str(), one.incoming))
+        .map(|shortage| (shortage.node.as_str(), shortage.incoming))
         .collect();
     assert_eq!(found, [("a", received)]);
 }
@@ -213,8 +216,11 @@ fn full_replicas_count_toward_no_write_quorum() {
     let mut world = four();
     run(&mut world, 30, free(&["b", "c"], 0));
     let found = outages(world.ring_state(), &world.reports, world.now_ms);
-    assert_eq!(found.iter().map(|one| one.slots.len()).sum::<usize>(), 16);
-    assert!(found.iter().all(|one| !one.recoverable));
+    assert_eq!(
+        found.iter().map(|outage| outage.slots.len()).sum::<usize>(),
+        16
+    );
+    assert!(found.iter().all(|outage| !outage.recoverable));
     assert!(codes(&world).contains(&Code::NoWriteQuorum));
 }
 
@@ -227,7 +233,7 @@ fn slots_keep_their_owners_when_every_node_is_full() {
     let found = outages(world.ring_state(), &world.reports, world.now_ms);
     let causes: Vec<_> = found
         .iter()
-        .map(|one| (one.cause, one.recoverable))
+        .map(|outage| (outage.cause, outage.recoverable))
         .collect();
     assert_eq!(causes, [(OutageCause::OwnerDiskFull, false); 4]);
 }

@@ -101,7 +101,7 @@ fn ring(world: &World) -> &RingState {
 fn replicas(world: &World, slot: u32) -> String {
     let ring = ring(world);
     let set = ring.slots.list(Slot(slot)).iter();
-    set.map(|one| ring.by_handle(*one).unwrap().node_id.as_str())
+    set.map(|handle| ring.by_handle(*handle).unwrap().node_id.as_str())
         .collect()
 }
 

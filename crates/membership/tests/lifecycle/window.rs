@@ -71,7 +71,11 @@ fn owned_by(ring: &RingState, node: &str) -> Vec<Slot> {
 }
 
 fn step(world: &World) -> Option<Step> {
-    world.ring_state().transition.as_ref().map(|one| one.step)
+    world
+        .ring_state()
+        .transition
+        .as_ref()
+        .map(|transition| transition.step)
 }
 
 fn waits(world: &World) -> String {

@@ -340,7 +340,7 @@ impl World {
         };
         view.read_set(slot)
             .iter()
-            .filter(|one| confirms(one))
+            .filter(|handle| confirms(handle))
             .count()
     }
 

@@ -307,8 +307,9 @@ impl Coverage {
             }
         }
         let (was, is) = (&before.transition, &after.transition);
-        let step =
-            |one: &Option<annulus_membership::TransitionState>| one.as_ref().map(|one| one.step);
+        let step = |running: &Option<annulus_membership::TransitionState>| {
+            running.as_ref().map(|transition| transition.step)
+        };
         if step(was) == step(is) {
             return;
         }
@@ -335,8 +336,8 @@ impl Coverage {
     fn phases(&mut self, before: &RingState, after: &RingState, by: &str) {
         let by = by.split('/').next().unwrap_or(by);
         let mut note = |from, to| edge(&mut self.phase_edges, from, by, to);
-        let step = after.transition.as_ref().map(|one| one.step);
-        let proven = |ring: &RingState| ring.cutover.map(|one| one.proven);
+        let step = after.transition.as_ref().map(|transition| transition.step);
+        let proven = |ring: &RingState| ring.cutover.map(|cutover| cutover.proven);
         match (phase(before), phase(after)) {
             (Some(was @ ("sealed" | "moved")), is) if is != Some(was) => {
                 note(was, step.map_or("ended", Step::as_str));
@@ -379,10 +380,10 @@ impl Coverage {
             }
         }
         fn sum_both<K: Ord>(to: &mut BTreeMap<K, (u64, u64)>, from: BTreeMap<K, (u64, u64)>) {
-            for (key, (one, two)) in from {
+            for (key, (first, second)) in from {
                 let both = to.entry(key).or_default();
-                both.0 += one;
-                both.1 += two;
+                both.0 += first;
+                both.1 += second;
             }
         }
         self.moves += other.moves;
@@ -488,7 +489,7 @@ impl Coverage {
             for step in columns() {
                 let find = |step| {
                     let mut found = self.changes.iter();
-                    found.find(|((one, at), _)| one.replace(' ', "") == kind && *at == step)
+                    found.find(|((name, at), _)| name.replace(' ', "") == kind && *at == step)
                 };
                 let count = step.and_then(find).map_or(0, |(_, count)| *count);
                 write!(line, "{count:>13}").unwrap();

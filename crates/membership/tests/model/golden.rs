@@ -112,8 +112,8 @@ fn at(step: Option<Step>) -> World {
     let (mut world, violation) = episode::replay(&moves, None);
     assert_eq!(violation, None);
     let running = |world: &World| {
-        let one = world.ring_state()?.transition.as_ref()?;
-        Some(one.step)
+        let transition = world.ring_state()?.transition.as_ref()?;
+        Some(transition.step)
     };
     let soon = if step == Some(Step::FlippingBack) {
         Some(Step::Switched)
@@ -150,7 +150,7 @@ fn tried(mut world: World, step: Option<Step>, line: &str) -> String {
                 .unwrap()
                 .transition
                 .as_ref()
-                .map(|one| one.step);
+                .map(|transition| transition.step);
             match now {
                 now if now == step => "yes".to_owned(),
                 Some(now) => format!("-> {now}"),

@@ -51,8 +51,8 @@ impl Intake {
         let received = self
             .slots
             .get(&slot)
-            .filter(|one| one.through.reign == term);
-        received.map_or(Check::Open, |one| one.check)
+            .filter(|received| received.through.reign == term);
+        received.map_or(Check::Open, |received| received.check)
     }
 
     fn count(&self, ring: &RingState, check: Check) -> usize {
@@ -62,7 +62,7 @@ impl Intake {
 
     fn verify(&mut self) {
         self.slots
-            .retain(|_, one| !(one.check == Check::Claimed && one.differs));
+            .retain(|_, received| !(received.check == Check::Claimed && received.differs));
         for received in self.slots.values_mut() {
             received.check = Check::Verified;
         }
@@ -72,13 +72,13 @@ impl Intake {
 impl Node {
     /// Applies a cutover that this node has not adopted yet, before anything else of the new epoch.
     pub fn cut_over(&mut self, ring: &RingState) {
-        let Some(cutover) = ring.cutover.filter(|one| self.adopted < one.epoch) else {
+        let Some(cutover) = ring.cutover.filter(|cutover| self.adopted < cutover.epoch) else {
             return;
         };
         let old = std::mem::take(&mut self.live).into_keys();
         self.kept.entry(cutover.session).or_default().extend(old);
         let intake = self.intake.take();
-        if let Some(intake) = intake.filter(|one| one.session == cutover.session) {
+        if let Some(intake) = intake.filter(|intake| intake.session == cutover.session) {
             // The new base is above every old position. The CUTOVER invariant checks that no write is
             // missing.
             let base = Position::new(cutover.epoch, 0);
@@ -92,7 +92,8 @@ impl Node {
             self.intake = None;
             return;
         };
-        self.intake.take_if(|one| one.session != running.session);
+        self.intake
+            .take_if(|intake| intake.session != running.session);
         let intake = self.intake.get_or_insert_with(|| Intake {
             session: running.session,
             hosted: hosted(ring, own).collect(),
@@ -139,7 +140,11 @@ impl World {
                 continue;
             };
             let reached = node.admits_stream(ring);
-            let Some(intake) = node.intake.as_mut().filter(|one| one.session == session) else {
+            let Some(intake) = node
+                .intake
+                .as_mut()
+                .filter(|intake| intake.session == session)
+            else {
                 is_current = false;
                 continue;
             };
@@ -149,7 +154,9 @@ impl World {
                     (Check::Verified, Some(known)) if known.through == *last => continue,
                     (Check::Verified, Some(known)) if reached => (known.differs, Check::Verified),
                     (Check::Open, _) if reached && copies => {
-                        let stale = |one: Received| one.differs || one.through.reign != last.reign;
+                        let stale = |received: Received| {
+                            received.differs || received.through.reign != last.reign
+                        };
                         let drops = std::mem::take(&mut node.drops_a_record);
                         (drops || known.is_some_and(stale), Check::Claimed)
                     }

@@ -55,9 +55,9 @@ fn horizon(directive: &Directive) -> BatchId {
     directive.batches_over.max(directive.last_batch)
 }
 
-/// Whether `next` comes directly after `one`.
-fn follows(one: Position, next: Position) -> bool {
-    next == Position::new(one.reign, one.seq + 1)
+/// Whether `next` comes directly after `previous`.
+fn follows(previous: Position, next: Position) -> bool {
+    next == Position::new(previous.reign, previous.seq + 1)
 }
 
 /// The two slots that `slot` becomes when the slot count doubles.
@@ -422,16 +422,19 @@ impl Node {
         let (Some(me), Some(refills)) = (self.handle(ring), &mut self.refills) else {
             return opened;
         };
-        let is_dead = |one: &Handle| {
-            ring.by_handle(*one)
+        let is_dead = |handle: &Handle| {
+            ring.by_handle(*handle)
                 .is_some_and(|member| ring.is_force_removed(&member.node_id))
         };
         refills.retain(|slot| {
             let sets = ring.sets(*slot);
             let owns = sets.owner() == Some(me);
-            let is_last = sets.read_set().iter().all(|one| *one == me || is_dead(one));
+            let is_last = sets
+                .read_set()
+                .iter()
+                .all(|handle| *handle == me || is_dead(handle));
             let mut removals = ring.forced_removals();
-            let opens = removals.any(|(_, one)| one.gives_up(*slot)) && (is_last || !owns);
+            let opens = removals.any(|(_, removal)| removal.gives_up(*slot)) && (is_last || !owns);
             if opens {
                 let start = owns.then(|| Position::new(ring.reigns[slot.index()], 0));
                 self.live.insert(*slot, start.unwrap_or_default());
@@ -534,7 +537,7 @@ impl Node {
         }
         self.owned.push(slot);
         self.cuts.insert(slot, *at);
-        if let Some(transition) = running.filter(|one| one.step == Step::Joint)
+        if let Some(transition) = running.filter(|transition| transition.step == Step::Joint)
             && sets.step.is_some()
         {
             let key = (transition.session(), slot);

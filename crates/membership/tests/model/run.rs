@@ -214,7 +214,7 @@ fn a_member_can_be_rebuilt_at_every_step_of_a_transition() {
             assert_eq!(violation, None, "{scenario}");
             let ring = world.ring_state().unwrap();
             assert!(
-                ring.members.values().any(|one| one.incarnation.0 > 1),
+                ring.members.values().any(|member| member.incarnation.0 > 1),
                 "{scenario}"
             );
         }
@@ -235,15 +235,21 @@ fn every_promise_holds_when_any_two_nodes_of_a_cache_fail_in_a_soak() {
             "join n5\nreplace n0 n4",
             "layout rendezvous",
         ] {
-            for (one, other) in (0..6).flat_map(|one| (0..one).map(move |other| (one, other))) {
+            for (first, second) in
+                (0..6).flat_map(|first| (0..first).map(move |second| (first, second)))
+            {
                 let scenario = format!(
                     "upgrades\nring layout={layout} kind=cache bits=4 rf=1 soak=60000 grace=500\n{agents}\
-                     found accept n0 n1 n2 n3\n{changes}\n{goes}dies n{one}\ndies n{other}\nwaits\n{goes}\
-                     returns n{one}\nreturns n{other}\nrests\n"
+                     found accept n0 n1 n2 n3\n{changes}\n{goes}dies n{first}\ndies n{second}\nwaits\n{goes}\
+                     returns n{first}\nreturns n{second}\nrests\n"
                 );
                 let (world, violation) = episode::replay(&verb::parse(&scenario).unwrap(), None);
                 assert_eq!(violation, None, "{scenario}");
-                salvages += world.coverage.commands.get("Salvage").map_or(0, |it| it.0);
+                salvages += world
+                    .coverage
+                    .commands
+                    .get("Salvage")
+                    .map_or(0, |counts| counts.0);
             }
         }
         assert!(salvages > 0, "{layout}");

@@ -26,12 +26,12 @@ fn a_run_replays_identically_from_its_seed_and_from_its_script() {
         assert_eq!(first.state, again.state, "by its text it is another run");
         assert!(first.state.rings.len() == 1 && first.coverage.accepted > 20);
     }
-    let (one, other) = (play(7, 0, None), play(8, 0, None));
-    let same = one.moves.len() == other.moves.len()
-        && one
+    let (seven, eight) = (play(7, 0, None), play(8, 0, None));
+    let same = seven.moves.len() == eight.moves.len()
+        && seven
             .moves
             .iter()
-            .zip(&other.moves)
+            .zip(&eight.moves)
             .all(|(a, b)| a.to_string() == b.to_string());
     assert!(!same, "another seed gives the same run");
 }
@@ -47,7 +47,7 @@ fn no_drain_rolls_back(seen: &Seen<'_>) -> Result<(), String> {
     let flips = after
         .transition
         .as_ref()
-        .is_some_and(|one| one.step == Step::FlippingBack);
+        .is_some_and(|transition| transition.step == Step::FlippingBack);
     let record = &after.changes[change];
     if flips && record.change.kind() == "drain" && matches!(record.phase, ChangePhase::Running(_)) {
         return Err(format!("{:?} flips back", record.change));

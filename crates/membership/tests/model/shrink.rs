@@ -45,7 +45,7 @@ pub fn shrink(moves: Vec<Move>, violation: Violation, planted: Option<Planted>) 
                 return best;
             }
             let (world, violation) = episode::replay(&rest, planted);
-            match violation.filter(|one| one.promise == best.violation.promise) {
+            match violation.filter(|violation| violation.promise == best.violation.promise) {
                 Some(violation) => {
                     // Drop the moves after the violation.
                     let made = world.coverage.moves as usize;

@@ -212,10 +212,13 @@ impl World {
         }
         // To give up a slot, the operator confirms that none of its replicas has returned meanwhile.
         let ring = &self.state.rings[&self.ring];
-        if ring.forced_removals().any(|(_, one)| !one.empty.is_empty()) {
+        if ring
+            .forced_removals()
+            .any(|(_, removal)| !removal.empty.is_empty())
+        {
             for (id, _) in ring
                 .forced_removals()
-                .filter(|(_, one)| one.stopped.is_some())
+                .filter(|(_, removal)| removal.stopped.is_some())
             {
                 let node = self.nodes.get_mut(id);
                 if let Some(node) = node.filter(|node| node.outage.resumed.is_some()) {
@@ -341,7 +344,9 @@ impl World {
                     self.nodes.get_mut(id).unwrap().reset_directory(birth);
                 }
                 HandshakeAction::Welcome { incarnation, .. } => {
-                    let rebuilt = ring.registered(id).is_some_and(|one| one.rebuilding);
+                    let rebuilt = ring
+                        .registered(id)
+                        .is_some_and(|registration| registration.rebuilding);
                     let node = self.nodes.get_mut(id).unwrap();
                     if rebuilt && node.incarnation.is_zero() {
                         node.refills = None;

@@ -120,7 +120,7 @@ fn slowdown(world: &World) -> u8 {
     }
     let waits = |record: &ChangeRecord| record.phase == ChangePhase::Queued;
     match &ring.transition {
-        Some(one) => match one.step {
+        Some(transition) => match transition.step {
             Step::Switched | Step::FlippingBack => 10,
             Step::Verified => 5,
             Step::Copying | Step::CatchingUp => 4,

@@ -105,11 +105,14 @@ fn an_operators_change_or_mode_ends_a_balancing_transition_at_any_step() {
         Step::Joint,
         Step::Switched,
     ];
-    for (step, turns_off) in steps.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+    for (step, turns_off) in steps
+        .into_iter()
+        .flat_map(|step| [(step, false), (step, true)])
+    {
         let (mut ring, traffic) = Ring::loaded();
         ring.until_under(&traffic, |ring| {
             let running = ring.transition.as_ref();
-            running.is_some_and(|one| one.balances && one.step == step)
+            running.is_some_and(|transition| transition.balances && transition.step == step)
         });
         let table: SlotTable = ring.get().slots.clone();
         let change = (!turns_off).then(|| ring.change(join_d()));
@@ -160,7 +163,7 @@ fn a_pin_moves_only_the_pinned_slots() {
     let of_b = before
         .slots
         .slots()
-        .filter(|it| before.slots.list(*it) == [b]);
+        .filter(|slot| before.slots.list(*slot) == [b]);
     ring.change(Change::Pin {
         node: id("c"),
         slots: Spans::of(of_b.take(5)),

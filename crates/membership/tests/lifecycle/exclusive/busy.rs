@@ -53,8 +53,10 @@ fn a_drain_moves_every_slot_but_the_stuck_ones_and_names_those_that_are_busy() {
             ring.round();
         }
         let found = conditions(&ring.state, ring.get(), &ring.reports, ring.now_ms);
-        let busy = found.iter().filter(|one| one.code() == Code::SlotsBusy);
-        let named: Vec<_> = busy.flat_map(|one| one.slots.slots()).collect();
+        let busy = found
+            .iter()
+            .filter(|condition| condition.code() == Code::SlotsBusy);
+        let named: Vec<_> = busy.flat_map(|condition| condition.slots.slots()).collect();
         let expected = if answer == Answer::Failure {
             &[][..]
         } else {

@@ -117,7 +117,12 @@ fn a_restart_ends_the_batches_that_the_earlier_process_took_part_in() {
             loses_state: true,
         })
         .unwrap();
-        assert!(ring.get().batches.values().all(|one| one.id != batch.id));
+        assert!(
+            ring.get()
+                .batches
+                .values()
+                .all(|running| running.id != batch.id)
+        );
         ring.releases = true;
         ring.ends_with(&["a", "b", "c", "d"]);
     }
@@ -175,8 +180,9 @@ fn a_stopping_member_shortens_another_changes_soak_but_keeps_its_own() {
         };
         ring.propose(soak).unwrap();
         ring.change(change);
-        let soaks =
-            |ring: &RingState| ring.transition.as_ref().map(|one| one.step) == Some(Step::Switched);
+        let soaks = |ring: &RingState| {
+            ring.transition.as_ref().map(|transition| transition.step) == Some(Step::Switched)
+        };
         ring.until(soaks);
         let (began_ms, exit) = (ring.now_ms, ring.exits("c"));
         ring.until(|ring| !soaks(ring));

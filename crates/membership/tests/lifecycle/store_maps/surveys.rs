@@ -261,7 +261,7 @@ fn a_recovery_drops_open_work_and_retains_other_copies() {
     let members = ring
         .members
         .values()
-        .map(|one| format!("{} {}", one.node_id, one.state));
+        .map(|member| format!("{} {}", member.node_id, member.state));
     assert_eq!(
         members.collect::<Vec<_>>(),
         ["a draining", "w active", "x active"]
@@ -273,13 +273,13 @@ fn a_recovery_drops_open_work_and_retains_other_copies() {
     assert!(
         ring.changes
             .values()
-            .all(|one| one.phase == ChangePhase::Aborted)
+            .all(|record| record.phase == ChangePhase::Aborted)
     );
     let tasks = ring
         .external
         .moves
         .values()
-        .map(|one| (one.task, one.slots.len()));
+        .map(|slot_move| (slot_move.task, slot_move.slots.len()));
     assert!(tasks.eq([
         (Task::Activate, 0),
         (Task::Activate, 0),
@@ -306,7 +306,11 @@ fn stores_that_were_never_activated_keep_the_map_and_its_check() {
                 .is_empty()
         );
         assert_eq!(ring(&world).slots, before);
-        let origins = ring(&world).external.moves.values().map(|one| one.origin);
+        let origins = ring(&world)
+            .external
+            .moves
+            .values()
+            .map(|slot_move| slot_move.origin);
         assert!(origins.eq([Origin::Bootstrap; 4]));
     }
 }

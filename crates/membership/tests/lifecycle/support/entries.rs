@@ -45,7 +45,7 @@ impl Entries {
             std::mem::replace(&mut self.transition, ring.last_transition) != ring.last_transition;
         for slot in ring.slots.slots() {
             let (sets, own) = (ring.sets(slot), member.handle);
-            let is_incoming = sets.gainers().any(|one| one == own);
+            let is_incoming = sets.gainers().any(|handle| handle == own);
             let is_skipped = member.availability == Availability::Down && sets.owner() != Some(own);
             let (is_written, is_purged) =
                 (sets.write_set().contains(&own), has_restarted || is_skipped);
@@ -71,7 +71,7 @@ impl Entries {
                 (Some(Step::Copying), Some(copyable)) if self.accepting.contains(&slot) => {
                     self.accepting.remove(&slot);
                     self.missing
-                        .retain(|one| *one != slot || !copyable.contains(one));
+                        .retain(|missing| *missing != slot || !copyable.contains(missing));
                 }
                 _ => {}
             }

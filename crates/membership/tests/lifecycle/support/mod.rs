@@ -302,15 +302,18 @@ impl World {
         let ring = &self.state.rings[&self.ring];
         let directive = directive(&self.state, ring, &mut self.reports, id);
         let is_copyable = |slot: &annulus_ring::Slot| {
-            let owner = ring.sets(*slot).owner().and_then(|one| ring.by_handle(one));
+            let owner = ring
+                .sets(*slot)
+                .owner()
+                .and_then(|handle| ring.by_handle(handle));
             owner
-                .and_then(|one| self.nodes.get(&one.node_id))
-                .is_some_and(|one| one.has_entries(*slot))
+                .and_then(|member| self.nodes.get(&member.node_id))
+                .is_some_and(|node| node.has_entries(*slot))
         };
         let copies = self
             .nodes
             .get(id)
-            .is_some_and(|one| one.entries.is_some() && !one.slow);
+            .is_some_and(|node| node.entries.is_some() && !node.slow);
         let copyable = copies.then(|| ring.slots.slots().filter(is_copyable).collect());
         if let (Some(snapshot), Some(node)) = (snapshot, self.nodes.get_mut(id)) {
             if let Some(entries) = &mut node.entries {

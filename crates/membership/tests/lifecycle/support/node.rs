@@ -86,7 +86,7 @@ impl Node {
     pub fn has_entries(&self, slot: Slot) -> bool {
         self.entries
             .as_ref()
-            .is_some_and(|one| !one.has_restarted && !one.missing.contains(&slot))
+            .is_some_and(|entries| !entries.has_restarted && !entries.missing.contains(&slot))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -117,7 +117,7 @@ impl Node {
             let bits = |of: &Snapshot| of.layout.slots.bits();
             (bits(view)..bits(snapshot)).for_each(|_| self.split());
         }
-        if let Some(cutover) = ring.cutover.filter(|one| acked < one.epoch) {
+        if let Some(cutover) = ring.cutover.filter(|cutover| acked < cutover.epoch) {
             // The node has the same slots under both hashes.
             self.kept.insert(cutover.session, self.live.clone());
         }
@@ -273,7 +273,7 @@ impl Node {
             gaps: self
                 .entries
                 .as_ref()
-                .map(|one| one.gaps.clone())
+                .map(|entries| entries.gaps.clone())
                 .unwrap_or_default(),
             ..Report::default()
         };

@@ -11,19 +11,19 @@ use super::rules::broken_by;
 
 /// A command that breaks a rule, often only one. Most are rounds that only the ring's state forbids.
 pub fn illegal(state: &State, ring: &RingState, rng: &mut Rng) -> Option<RingCommand> {
-    let (mut one, mut epoch) = (transfer(ring, rng)?, ring.layout_epoch);
+    let (mut forged, mut epoch) = (transfer(ring, rng)?, ring.layout_epoch);
     let mut transfers = Vec::new();
     match rng.u8(..20) {
         0 => epoch = Epoch(epoch.0 - 1),
-        1 => one.slots.clear(),
-        2 => one.slots.push(Slot(ring.slots.slot_count() as u32)),
-        3 => transfers.push(one.clone()),
-        4 => std::mem::swap(&mut one.from, &mut one.to),
-        5 => one.to = one.from.clone(),
+        1 => forged.slots.clear(),
+        2 => forged.slots.push(Slot(ring.slots.slot_count() as u32)),
+        3 => transfers.push(forged.clone()),
+        4 => std::mem::swap(&mut forged.from, &mut forged.to),
+        5 => forged.to = forged.from.clone(),
         6 => return Some(setting(rng)).filter(|command| !is_legal(state, ring, command)),
         _ => {}
     }
-    transfers.push(one);
+    transfers.push(forged);
     Some(round(epoch, transfers)).filter(|command| !is_legal(state, ring, command))
 }
 

@@ -117,7 +117,10 @@ fn of_moves(ring: &RingState, moves: &Moves) -> Vec<Rule> {
             }
             let position = |node: &NodeId| {
                 let handle = ring.members.get(node)?.handle;
-                ring.slots.list(slot).iter().position(|one| *one == handle)
+                ring.slots
+                    .list(slot)
+                    .iter()
+                    .position(|replica| *replica == handle)
             };
             rules.extend([
                 ("owner", position(from) != Some(0) || from == to),
@@ -147,11 +150,11 @@ pub fn check_proposal(
     match command {
         RingCommand::Balance { moves, .. } => {
             ensure(is_by_load, || "a round on an unsupported ring".to_owned())?;
-            for member in ring.members.values().filter(|one| carries_load(one)) {
+            for member in ring.members.values().filter(|member| carries_load(member)) {
                 let node = &member.node_id;
                 let mut transfers = moves.transfers.iter();
                 let is_left_out = !reports.health(ring, member).allows(Purpose::Balancing)
-                    && transfers.all(|one| one.from != *node && one.to != *node);
+                    && transfers.all(|transfer| transfer.from != *node && transfer.to != *node);
                 ensure(
                     is_left_out || (!is_down(member) && traffic.is_measured(node, now_ms)),
                     || format!("a round while {node} is down or not measured"),
@@ -190,8 +193,9 @@ fn check_handover(ring: &RingState, reports: &Reports, step: &HandOver) -> Resul
     let round = ring.balance.rounds.back().filter(|_| may_balance);
     for slot in slots {
         let mut transfers = round.iter().flat_map(|round| &round.moves.transfers);
-        let is_planned = transfers
-            .any(|one| one.from == *owner && one.to == *successor && one.slots.contains(slot));
+        let is_planned = transfers.any(|transfer| {
+            transfer.from == *owner && transfer.to == *successor && transfer.slots.contains(slot)
+        });
         let pinned = ring.pins.owner(*slot);
         ensure(pinned.map_or(is_planned, |node| node == successor), || {
             format!("slot {slot} goes from {owner} to {successor} without a reason")

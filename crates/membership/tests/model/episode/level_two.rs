@@ -15,11 +15,11 @@ pub const PERIOD: u64 = 32;
 fn is_idle(ring: &RingState) -> bool {
     ring.transition.is_none()
         && ring.chain.is_none()
-        && ring.changes.values().all(|one| one.phase.ended())
+        && ring.changes.values().all(|record| record.phase.ended())
 }
 
 fn is_stopped(ring: &RingState) -> bool {
-    let is_joint = ring.transition.as_ref().map(|one| one.step) == Some(Step::Joint);
+    let is_joint = ring.transition.as_ref().map(|transition| transition.step) == Some(Step::Joint);
     ring.conversion.is_some() || is_joint
 }
 
@@ -195,7 +195,7 @@ impl Episode {
                 self.recovers();
             }
             self.runs_until(12, |ring| {
-                let step = ring.transition.as_ref().map(|one| one.step);
+                let step = ring.transition.as_ref().map(|transition| transition.step);
                 step.is_none_or(|step| step == Step::Switched)
             });
             if self.rng.u8(..4) == 0 {

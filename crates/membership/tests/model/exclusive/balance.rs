@@ -13,13 +13,15 @@ use crate::balance::{
 };
 
 fn balancing(ring: &RingState) -> Option<&TransitionState> {
-    ring.transition.as_ref().filter(|one| one.balances)
+    ring.transition
+        .as_ref()
+        .filter(|transition| transition.balances)
 }
 
 /// Whether the balancer's transition has switched some of its slots, but not all.
 fn is_halfway(ring: &RingState) -> bool {
     let round = ring.balance.rounds.back();
-    balancing(ring).is_some_and(|one| !one.target.is_empty())
+    balancing(ring).is_some_and(|transition| !transition.target.is_empty())
         && round.is_some_and(|round| !round.moved.is_empty())
 }
 
@@ -102,7 +104,8 @@ fn interrupt(world: &mut World) {
         }
         _ => {
             let ring = world.ring();
-            let target = balancing(ring).and_then(|one| one.target.values().next_back());
+            let target =
+                balancing(ring).and_then(|transition| transition.target.values().next_back());
             if let Some(receiver) = target.and_then(|list| ring.by_handle(list[0])) {
                 let command = RingCommand::Maintain {
                     node: receiver.node_id.clone(),
@@ -140,14 +143,17 @@ fn forged_command_is_rejected(world: &mut World) {
 /// What in the replicated state requires the balancer's transition to end.
 fn reason_to_stop(ring: &RingState) -> Option<&'static str> {
     let transition = balancing(ring)?;
-    let is_maintained_receiver =
-        |one: &Member| ring.maintenance.contains_key(&one.node_id) && transition.lists(one.handle);
-    let takes_part = |one: &Member| {
-        let mut slots = transition.target.keys();
-        transition.lists(one.handle) || slots.any(|slot| ring.slots.list(*slot)[0] == one.handle)
+    let is_maintained_receiver = |member: &Member| {
+        ring.maintenance.contains_key(&member.node_id) && transition.lists(member.handle)
     };
-    let has_failed =
-        |one: &Member| rules::is_down(one) && rules::carries_load(one) && takes_part(one);
+    let takes_part = |member: &Member| {
+        let mut slots = transition.target.keys();
+        transition.lists(member.handle)
+            || slots.any(|slot| ring.slots.list(*slot)[0] == member.handle)
+    };
+    let has_failed = |member: &Member| {
+        rules::is_down(member) && rules::carries_load(member) && takes_part(member)
+    };
     if rules::has_open_change(ring) {
         Some("a change")
     } else if !rules::is_on(ring) {
@@ -212,7 +218,7 @@ pub fn after_entry(world: &mut World, before: &RingState, command: &RingCommand)
     }
     let ring = world.ring();
     assert!(
-        balancing(ring).is_none_or(|one| one.step != Step::FlippingBack),
+        balancing(ring).is_none_or(|transition| transition.step != Step::FlippingBack),
         "BALANCE: the transition rolls back"
     );
     let has_moved = |slot: &Slot| before.slots.list(*slot) != ring.slots.list(*slot);

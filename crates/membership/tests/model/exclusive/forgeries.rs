@@ -34,13 +34,13 @@ pub fn all_are_rejected(world: &mut World) {
 }
 
 fn early_reassign(ring: &RingState) -> Option<RingCommand> {
-    let mut waiting = ring.changes.iter().filter(|(_, one)| !one.ran_out);
-    let (change, dead) = waiting.find_map(|(id, one)| Some((*id, one.removal()?.0)))?;
+    let mut waiting = ring.changes.iter().filter(|(_, record)| !record.ran_out);
+    let (change, dead) = waiting.find_map(|(id, record)| Some((*id, record.removal()?.0)))?;
     let dead = ring.members.get(dead)?.handle;
     let heir = ring
         .members
         .values()
-        .find(|one| one.availability == Availability::Up)?;
+        .find(|member| member.availability == Availability::Up)?;
     let owned = ring
         .slots
         .slots()

@@ -22,7 +22,10 @@ pub struct History {
 
 /// Whether the running transition has given a slot to another owner.
 pub fn has_switched(ring: &RingState) -> bool {
-    let mut origins = ring.transition.iter().flat_map(|one| &one.origin);
+    let mut origins = ring
+        .transition
+        .iter()
+        .flat_map(|transition| &transition.origin);
     origins.any(|(slot, origin)| ring.slots.list(*slot)[0] != *origin)
 }
 
@@ -100,7 +103,7 @@ pub fn after_entry(world: &mut World, before: &RingState, command: &RingCommand)
         world
             .history
             .at_risk
-            .extend(lists.iter().map(|one| one.slot));
+            .extend(lists.iter().map(|change| change.slot));
     }
     if matches!(
         command,
@@ -199,13 +202,13 @@ pub fn comes_to_rest(world: &mut World) {
 fn withdraw_a_removal_without_heirs(world: &mut World) {
     let ring = world.ring();
     let mut members = ring.members.values();
-    if members.any(|one| one.weight.get() > 0 && !ring.is_force_removed(&one.node_id)) {
+    if members.any(|member| member.weight.get() > 0 && !ring.is_force_removed(&member.node_id)) {
         return;
     }
     let expired = ring
         .changes
         .iter()
-        .filter(|(_, one)| one.ran_out && one.removal().is_some());
+        .filter(|(_, record)| record.ran_out && record.removal().is_some());
     for change in expired.map(|(id, _)| *id).collect::<Vec<_>>() {
         let _ = world.propose(RingCommand::Abort { change });
     }

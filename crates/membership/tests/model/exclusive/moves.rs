@@ -196,7 +196,7 @@ fn abort(world: &mut World) {
         .ring()
         .changes
         .iter()
-        .filter(|(_, one)| !one.phase.ended());
+        .filter(|(_, record)| !record.phase.ended());
     let open: Vec<_> = open.map(|(id, _)| *id).collect();
     if let Some(change) = world.rng.choice(open) {
         let _ = world.propose(RingCommand::Abort { change });
@@ -209,7 +209,7 @@ fn drain_a_receiver(world: &mut World) {
     let last = ring
         .transition
         .as_ref()
-        .and_then(|one| one.target.values().next_back());
+        .and_then(|transition| transition.target.values().next_back());
     if let Some(receiver) = last.and_then(|list| ring.by_handle(list[0])) {
         let node = receiver.node_id.clone();
         request(world, Change::Drain { node });

@@ -96,7 +96,9 @@ impl Sidecar {
 
     fn is_own(&self, view: &RingState, handle: Handle) -> bool {
         let member = view.by_handle(handle);
-        member.is_some_and(|one| one.node_id == self.id && one.incarnation == self.disk.incarnation)
+        member.is_some_and(|member| {
+            member.node_id == self.id && member.incarnation == self.disk.incarnation
+        })
     }
 
     fn owns(&self, view: &RingState, slot: Slot) -> bool {
@@ -106,7 +108,9 @@ impl Sidecar {
     }
 
     fn is_incoming(&self, view: &RingState, slot: Slot) -> bool {
-        view.sets(slot).gainers().any(|one| self.is_own(view, one))
+        view.sets(slot)
+            .gainers()
+            .any(|handle| self.is_own(view, handle))
     }
 
     fn seal(&self, slot: Slot) -> Option<Epoch> {
@@ -178,7 +182,8 @@ impl Sidecar {
         if let Some(pending) = &self.pending {
             let is_aborted = pending.batch.as_ref().is_some_and(|(batch, _)| {
                 let mut orders = self.orders.iter();
-                !orders.any(|one| one.batch.id == *batch && self.part_in(&view, one).is_some())
+                !orders
+                    .any(|order| order.batch.id == *batch && self.part_in(&view, order).is_some())
             });
             if is_aborted {
                 self.abandon();
@@ -229,7 +234,7 @@ impl Sidecar {
         for order in self
             .orders
             .iter()
-            .filter(|one| !self.called.contains(&one.batch.id))
+            .filter(|order| !self.called.contains(&order.batch.id))
         {
             if let Some((hook, positions)) = self.part_in(view, order) {
                 return Some((hook, Some((order.batch.id, positions))));
@@ -250,7 +255,7 @@ impl Sidecar {
         let warming = view
             .transition
             .as_ref()
-            .filter(|one| one.step == Step::Copying)?;
+            .filter(|transition| transition.step == Step::Copying)?;
         let slot = view.slots.slots().find(|slot| {
             self.is_incoming(view, *slot) && !is_known(*slot, Known::Prepared(warming.session()))
         })?;
@@ -266,7 +271,9 @@ impl Sidecar {
     }
 
     pub fn awaits(&self, call: u64) -> bool {
-        self.pending.as_ref().is_some_and(|one| one.call.id == call)
+        self.pending
+            .as_ref()
+            .is_some_and(|pending| pending.call.id == call)
     }
 
     /// Gives up on the running call, which may still reach the service.
@@ -285,8 +292,8 @@ impl Sidecar {
 
     /// Takes a release's response that names a busy slot. The call has ended, so no attach is needed.
     pub fn busy(&mut self, call: u64, slot: Slot, grace_ms: u64) {
-        let pending = self.pending.take_if(|one| one.call.id == call);
-        if let Some((batch, _)) = pending.and_then(|one| one.batch) {
+        let pending = self.pending.take_if(|pending| pending.call.id == call);
+        if let Some((batch, _)) = pending.and_then(|pending| pending.batch) {
             let progress = MoveProgress {
                 failed: true,
                 busy: vec![slot],
@@ -344,7 +351,7 @@ impl Sidecar {
 
     fn attached(&mut self, session: Session) {
         let previous = self.session.replace(session);
-        if previous.is_none_or(|one| one.instance != session.instance) {
+        if previous.is_none_or(|previous| previous.instance != session.instance) {
             self.known.clear();
             let running = self.orders.iter().map(|order| order.batch.id);
             let called: Vec<_> = running.filter(|id| self.called.contains(id)).collect();
@@ -363,7 +370,8 @@ impl Sidecar {
 
     pub fn grant(&mut self, now_ms: u64) -> Option<Grant> {
         let (instance, asked_ms) = self.asked.take()?;
-        self.session.filter(|one| one.instance == instance)?;
+        self.session
+            .filter(|session| session.instance == instance)?;
         let is_successor = self.disk.holder.is_some_and(|holder| holder != instance);
         self.is_blocked = is_successor && now_ms < self.holder_until_ms;
         let name = (is_successor && !self.is_blocked).then(|| instance.to_string());

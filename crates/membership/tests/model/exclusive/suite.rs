@@ -204,7 +204,7 @@ impl World {
 
     fn count_kinds(&mut self, before: &RingState, command: &RingCommand) {
         let running = before.transition.as_ref();
-        let rolls_back = running.is_some_and(|one| one.step == Step::FlippingBack);
+        let rolls_back = running.is_some_and(|transition| transition.step == Step::FlippingBack);
         let rows = match command {
             RingCommand::HandOvers(steps) => steps
                 .iter()
@@ -236,11 +236,11 @@ impl World {
                     ("reassignment in a rollback", rolls_back),
                     (
                         "reassignment of a joiner",
-                        roles.is_some_and(|(one, dead)| one.joining.contains(dead)),
+                        roles.is_some_and(|(transition, dead)| transition.joining.contains(dead)),
                     ),
                     (
                         "reassignment of a drainer",
-                        roles.is_some_and(|(one, dead)| one.draining.contains(dead)),
+                        roles.is_some_and(|(transition, dead)| transition.draining.contains(dead)),
                     ),
                     (
                         "reassignment beside another removal",
@@ -314,14 +314,16 @@ impl World {
     fn serve_stream(&mut self, at: usize) {
         let (ring, node) = (&self.state.rings[&self.ring], &mut self.nodes[at]);
         let id = &node.registration.node;
-        let Some(stream) = node.stream.as_mut().filter(|one| !one.is_closed) else {
+        let Some(stream) = node.stream.as_mut().filter(|stream| !stream.is_closed) else {
             return;
         };
         if stream.to_leader.is_empty() {
             return;
         }
         // A removed incarnation must get no lease, although its removal is no longer pending.
-        let incarnation = ring.registered(id).map(|one| one.incarnation);
+        let incarnation = ring
+            .registered(id)
+            .map(|registration| registration.incarnation);
         if ring.is_force_removed(id) || incarnation != Some(node.sidecar.disk.incarnation) {
             stream.is_closed = true;
             self.reports.unlink(id);

@@ -97,7 +97,7 @@ fn a_late_report_cannot_undo_an_activation() {
     let set = world.replicas(slot);
     let stayer = set[1..]
         .iter()
-        .find(|it| world.nodes.replicas(slot).contains(&it.to_string()))
+        .find(|node| world.nodes.replicas(slot).contains(&node.to_string()))
         .unwrap();
     elect(&mut world, slot, stayer);
     let late = world.observe(slot);
@@ -118,7 +118,7 @@ fn electing_the_outgoing_replica_moves_the_activation_to_a_live_member() {
         .task
         .groups
         .iter()
-        .find(|it| it.slots.contains(&slot))
+        .find(|group| group.slots.contains(&slot))
         .unwrap();
     assert!(second.task.token > first.task.token);
     assert!(
@@ -161,7 +161,10 @@ fn deposed(rf: u8, cut_off: &NodeId, is_reported: bool) -> (World, Vec<Survey>, 
         .iter()
         .map(|node| world.survey(node))
         .collect();
-    let outdated = surveys.iter_mut().find(|it| it.node == *cut_off).unwrap();
+    let outdated = surveys
+        .iter_mut()
+        .find(|survey| survey.node == *cut_off)
+        .unwrap();
     for (record, set) in outdated.records.iter_mut().zip(sets) {
         record.replicas = set;
     }

@@ -73,9 +73,9 @@ impl Episode {
         match self.random.u8(..100) {
             0..4 => self.elect(),
             4..24 => self.advance_report(),
-            24..27 => {
-                drop(take(&mut self.random, &mut self.repeats).map(|it| self.world.deliver(&it)))
-            }
+            24..27 => drop(
+                take(&mut self.random, &mut self.repeats).map(|repeat| self.world.deliver(&repeat)),
+            ),
             27..32 => {
                 let bytes: Vec<_> = self
                     .world
@@ -104,7 +104,7 @@ impl Episode {
             .ring()
             .external
             .running()
-            .flat_map(|(_, one)| &one.slots);
+            .flat_map(|(_, slot_move)| &slot_move.slots);
         let mut slots: Vec<_> = moves
             .map(|slot| slot.0)
             .chain(self.reporters.iter().map(Reporter::slot))
@@ -138,7 +138,7 @@ impl Episode {
             let any = self
                 .random
                 .choice(&world.ring().external.moves)
-                .map(|(id, one)| (*id, one.task));
+                .map(|(id, slot_move)| (*id, slot_move.task));
             self.runs.extend(any.and_then(|any| world.claim(any).ok()));
         } else if let Some(offer) = world.offer() {
             self.runs.push(world.claim(offer).expect("DUE-IS-LEGAL"));
@@ -237,7 +237,7 @@ impl Episode {
             .ring()
             .changes
             .iter()
-            .filter(|(_, one)| !one.phase.ended());
+            .filter(|(_, record)| !record.phase.ended());
         let open: Vec<_> = open.map(|(id, _)| *id).collect();
         match self.random.u8(..32) {
             0..11 if open.len() < 4 => {
@@ -294,7 +294,7 @@ impl Episode {
             .ring()
             .members
             .keys()
-            .any(|it| world.lost.contains(it))
+            .any(|node| world.lost.contains(node))
         {
             return Ok(());
         }
@@ -380,7 +380,7 @@ impl Episode {
                 .ring()
                 .members
                 .get(&node)
-                .is_some_and(|it| it.availability == Availability::Down)
+                .is_some_and(|member| member.availability == Availability::Down)
             {
                 world.mark(&node, Availability::Up).unwrap();
             }
@@ -391,7 +391,12 @@ impl Episode {
     /// Removes a lost node again, after its removal was aborted or refused.
     fn dispose_of(&mut self, node: &NodeId) {
         let world = &mut self.world;
-        let Some(zone) = world.ring().members.get(node).map(|it| it.zone.to_string()) else {
+        let Some(zone) = world
+            .ring()
+            .members
+            .get(node)
+            .map(|member| member.zone.to_string())
+        else {
             return drop(world.propose(RingCommand::Forget { node: node.clone() }));
         };
         if world.ring().is_force_removed(node) {

@@ -30,7 +30,9 @@ fn a_new_leader_warns_when_an_audited_ring_is_no_longer_audited() {
     let warns_after = |world: &mut World, elapsed_ms| {
         world.lead(elapsed_ms);
         let found = conditions(&world.state, world.ring(), &world.reports, world.now_ms);
-        found.iter().any(|one| one.code() == Code::StoreUnverified)
+        found
+            .iter()
+            .any(|condition| condition.code() == Code::StoreUnverified)
     };
     let mut world = World::serving(1, 2);
     assert!(!warns_after(&mut world, 60_000));
@@ -55,7 +57,9 @@ fn a_new_leader_reports_a_missing_mover_until_one_calls() {
         world.lead(0);
         let found = conditions(&world.state, world.ring(), &world.reports, world.now_ms);
         assert_eq!(
-            found.iter().any(|one| one.code() == Code::MoverMissing),
+            found
+                .iter()
+                .any(|condition| condition.code() == Code::MoverMissing),
             is_missing
         );
         let now_ms = world.now_ms;
@@ -110,16 +114,20 @@ fn moves_that_keep_failing_are_reported_steadily_and_delay_no_other_move() {
             .ring()
             .external
             .running()
-            .map(|(_, one)| one.slots[0].0)
+            .map(|(_, slot_move)| slot_move.slots[0].0)
             .collect();
         assert_eq!(blocked.len(), CONCURRENT_MOVES);
         work_except(&mut world, task, &blocked, |_| {});
         assert_eq!(world.ring().owned_count(&joiner), 4, "{task}");
         work_except(&mut world, task, &blocked, |world| {
             let found = conditions(&world.state, world.ring(), &world.reports, world.now_ms);
-            let failing = found.iter().filter(|one| one.code() == Code::MoveFailing);
+            let failing = found
+                .iter()
+                .filter(|condition| condition.code() == Code::MoveFailing);
             assert_eq!(
-                failing.map(|one| one.slot_count).collect::<Vec<_>>(),
+                failing
+                    .map(|condition| condition.slot_count)
+                    .collect::<Vec<_>>(),
                 [4],
                 "{task}"
             );

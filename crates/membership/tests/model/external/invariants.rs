@@ -103,13 +103,19 @@ fn holds(ring: &RingState, node: &NodeId, slot: Slot) -> bool {
 
 /// A lower limit stops no move, so only a count that has grown must be within it.
 fn check_moves(before: &RingState, ring: &RingState) {
-    let running: Vec<&Move> = ring.external.running().map(|(_, one)| one).collect();
-    let fenced = running.iter().filter(|one| one.fenced_since_ms.is_some());
+    let running: Vec<&Move> = ring
+        .external
+        .running()
+        .map(|(_, slot_move)| slot_move)
+        .collect();
+    let fenced = running
+        .iter()
+        .filter(|slot_move| slot_move.fenced_since_ms.is_some());
     assert!(fenced.count() <= 1, "ONE-FENCE: {running:?}");
     let copies = |ring: &RingState| {
         let moves = ring.external.in_transition();
         moves
-            .filter(|one| one.task == Task::Copy && one.claim.is_some())
+            .filter(|slot_move| slot_move.task == Task::Copy && slot_move.claim.is_some())
             .count()
     };
     let moves = |ring: &RingState| ring.external.in_transition().count();
@@ -123,24 +129,29 @@ fn check_moves(before: &RingState, ring: &RingState) {
             && ring.external.handovers().count() <= MAX_HANDOVERS,
         "ONE-TRANSITION: {running:?}"
     );
-    for (at, one) in running.iter().enumerate() {
+    for (at, slot_move) in running.iter().enumerate() {
         assert!(
-            !running[..at].iter().any(|it| it.overlaps(&one.slots)),
+            !running[..at]
+                .iter()
+                .any(|earlier| earlier.overlaps(&slot_move.slots)),
             "ONE-TRANSITION: {running:?}"
         );
     }
-    for one in ring.external.moves.values() {
-        let mut named = one.source.iter().chain(&one.target);
+    for slot_move in ring.external.moves.values() {
+        let mut named = slot_move.source.iter().chain(&slot_move.target);
         assert!(
             named.all(|node| ring.registered(node).is_some()),
-            "NEVER-STUCK: no address for {one:?}"
+            "NEVER-STUCK: no address for {slot_move:?}"
         );
-        if let (Task::Delete, Some(node)) = (one.task, &one.source) {
-            let fills =
-                |it: &&Move| it.is_started && it.target == one.source && it.overlaps(&one.slots);
-            let is_live =
-                one.slots.iter().any(|slot| holds(ring, node, *slot)) || running.iter().any(fills);
-            assert!(!is_live, "LAST-COPY: {one:?} deletes a live copy");
+        if let (Task::Delete, Some(node)) = (slot_move.task, &slot_move.source) {
+            let fills = |other: &&Move| {
+                other.is_started
+                    && other.target == slot_move.source
+                    && other.overlaps(&slot_move.slots)
+            };
+            let is_live = slot_move.slots.iter().any(|slot| holds(ring, node, *slot))
+                || running.iter().any(fills);
+            assert!(!is_live, "LAST-COPY: {slot_move:?} deletes a live copy");
         }
     }
 }
@@ -155,9 +166,9 @@ fn check_table(before: &RingState, after: &RingState, command: &RingCommand) {
             result: TaskResult::Done { .. },
         }) => {
             let claimed = before.external.claimed(|claim| claim.token == *token);
-            let (_, one) = claimed.expect("FENCING-TOKEN: a stale token finished a task");
-            if one.task == Task::Fence {
-                &one.slots
+            let (_, slot_move) = claimed.expect("FENCING-TOKEN: a stale token finished a task");
+            if slot_move.task == Task::Fence {
+                &slot_move.slots
             } else {
                 &[]
             }
@@ -182,7 +193,11 @@ fn check_table(before: &RingState, after: &RingState, command: &RingCommand) {
             old[0] != new[0],
             "ONE-OWNER: the term of slot {slot}"
         );
-        for gainer in new.iter().filter(|it| !old.contains(it)).chain([&new[0]]) {
+        for gainer in new
+            .iter()
+            .filter(|handle| !old.contains(handle))
+            .chain([&new[0]])
+        {
             let node = &after.by_handle(*gainer).unwrap().node_id;
             assert!(
                 !after.is_force_removed(node),
@@ -198,9 +213,9 @@ pub fn check_store(world: &World) {
     for (slot, acked) in (0..).zip(&world.acked) {
         let mut owners = world.nodes.serving(slot);
         let Some(owner) = owners.next() else {
-            let stops = |one: &Move| {
-                (one.fenced_since_ms.is_some() || one.is_first_activation())
-                    && one.overlaps(&[Slot(slot)])
+            let stops = |slot_move: &Move| {
+                (slot_move.fenced_since_ms.is_some() || slot_move.is_first_activation())
+                    && slot_move.overlaps(&[Slot(slot)])
             };
             let is_known = ring.recovery.is_some() || ring.external.moves.values().any(stops);
             assert!(
@@ -231,11 +246,11 @@ pub fn is_idle(ring: &RingState) -> bool {
         && ring.chain.is_none()
         && !ring.external.evens_owners
         && ring.retained.is_empty()
-        && ring.changes.values().all(|one| one.phase.ended())
+        && ring.changes.values().all(|record| record.phase.ended())
         && ring
             .members
             .values()
-            .all(|one| one.state == MemberState::Active)
+            .all(|member| member.state == MemberState::Active)
 }
 
 pub fn check_settled(world: &mut World) {
@@ -243,7 +258,7 @@ pub fn check_settled(world: &mut World) {
     let open: Vec<_> = ring
         .changes
         .iter()
-        .filter(|(_, one)| !one.phase.ended())
+        .filter(|(_, record)| !record.phase.ended())
         .collect();
     assert!(
         is_idle(ring),

@@ -26,7 +26,7 @@ fn ask(world: &World, node: &NodeId) -> Restart {
 fn has(world: &mut World, code: Code) -> bool {
     world.lead(0);
     let found = conditions(&world.state, world.ring(), &world.reports, world.now_ms);
-    found.iter().any(|one| one.code() == code)
+    found.iter().any(|condition| condition.code() == code)
 }
 
 fn is_even(world: &World) -> bool {

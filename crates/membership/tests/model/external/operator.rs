@@ -161,7 +161,7 @@ impl World {
         self.slots()
             .all(|slot| match &self.nodes.replicas(slot).to_vec()[..] {
                 [owner, rest @ ..] if owner == node.as_str() => {
-                    rest.iter().any(|it| self.nodes.elect(slot, it))
+                    rest.iter().any(|node| self.nodes.elect(slot, node))
                 }
                 _ => true,
             })
@@ -178,7 +178,7 @@ impl World {
     /// Tells the servers each owner that differs from theirs. They refuse one that is down.
     pub fn report_owners(&mut self) {
         for slot in self.slots() {
-            if let Some(owner) = self.nodes.replicas(slot).first().map(|it| id(it))
+            if let Some(owner) = self.nodes.replicas(slot).first().map(|node| id(node))
                 && owner != self.replicas(slot)[0]
             {
                 let _ = (0..2).any(|_| self.deliver(&self.observe(slot)).is_ok());
@@ -208,7 +208,7 @@ impl World {
             .external
             .moves
             .values()
-            .any(|one| one.is_first_activation())
+            .any(|slot_move| slot_move.is_first_activation())
     }
 
     /// Restores a backup that lacks the ring, and creates the ring again.
@@ -234,21 +234,21 @@ impl World {
         self.perform(&run).unwrap();
         let records = (0..)
             .zip(&self.nodes.node(node.as_str()).slots)
-            .map(|(slot, it)| Record {
+            .map(|(slot, held)| Record {
                 slots: vec![Slot(slot)],
-                state: match it.state {
+                state: match held.state {
                     mover::SlotState::Absent => SlotState::Absent,
                     mover::SlotState::Staged => SlotState::Staged,
                     mover::SlotState::Serving => SlotState::Serving,
                     mover::SlotState::Fenced => SlotState::Fenced,
                     mover::SlotState::Retained => SlotState::Retained,
                 },
-                activation: it.activation.map(token),
-                destination: it
+                activation: held.activation.map(token),
+                destination: held
                     .destination
                     .as_ref()
                     .map(|(to, at)| (id(to), at.parse().ok())),
-                replicas: it.replicas.iter().map(|name| id(name)).collect(),
+                replicas: held.replicas.iter().map(|name| id(name)).collect(),
             });
         Survey {
             node: node.clone(),

@@ -123,7 +123,7 @@ impl World {
             .slots
             .list(slot)
             .iter()
-            .map(|it| ring.by_handle(*it).unwrap());
+            .map(|handle| ring.by_handle(*handle).unwrap());
         members.map(|member| member.node_id.clone()).collect()
     }
 
@@ -200,7 +200,10 @@ impl World {
             .reports
             .movers
             .waits(&self.state, self.ring(), self.now_ms);
-        let mut waits: Vec<_> = all.filter(|it| it.1.task == task).map(|it| it.2).collect();
+        let mut waits: Vec<_> = all
+            .filter(|entry| entry.1.task == task)
+            .map(|entry| entry.2)
+            .collect();
         waits.dedup();
         waits
     }
@@ -217,13 +220,16 @@ impl World {
         Ok(self.run_of(&self.ring().external.moves[&id]))
     }
 
-    fn run_of(&self, one: &Move) -> Run {
+    fn run_of(&self, slot_move: &Move) -> Run {
         let ring = self.ring();
-        let (groups, token) = (ring.slot_groups(one), one.claim.as_ref().unwrap().token);
+        let (groups, token) = (
+            ring.slot_groups(slot_move),
+            slot_move.claim.as_ref().unwrap().token,
+        );
         let listed = groups
             .iter()
             .flat_map(|group| group.old.iter().chain(&group.new));
-        let named = listed.chain(&one.source).chain(&one.target);
+        let named = listed.chain(&slot_move.source).chain(&slot_move.target);
         let address = |node| ring.registered(node).unwrap().endpoint.to_string();
         let names = |set: &[NodeId]| set.iter().map(ToString::to_string).collect();
         let groups = groups.iter().map(|group| mover::Group {
@@ -232,11 +238,11 @@ impl World {
             new: names(&group.new),
         });
         Run::new(mover::Task {
-            task: one.task.to_string(),
-            origin: one.origin.as_str().to_owned(),
+            task: slot_move.task.to_string(),
+            origin: slot_move.origin.as_str().to_owned(),
             token: (token.generation.0, token.counter),
-            source: one.source.as_ref().map(ToString::to_string),
-            target: one.target.as_ref().map(ToString::to_string),
+            source: slot_move.source.as_ref().map(ToString::to_string),
+            target: slot_move.target.as_ref().map(ToString::to_string),
             groups: groups.collect(),
             addresses: named
                 .map(|node| (node.to_string(), address(node)))
@@ -263,7 +269,7 @@ impl World {
             .ring()
             .external
             .claimed(|claim| claim.token.counter > counter);
-        Ok(next.map(|(_, one)| self.run_of(one)))
+        Ok(next.map(|(_, slot_move)| self.run_of(slot_move)))
     }
 
     /// Performs a task on the store, without telling the servers.

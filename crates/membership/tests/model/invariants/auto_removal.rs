@@ -17,15 +17,15 @@ pub fn check_proposal(
     else {
         return Ok(());
     };
-    let severity = reports.problem(node).map(|one| one.severity);
+    let severity = reports.problem(node).map(|problem| problem.severity);
     ensure(
         !matches!(severity, Some(Severity::Busy | Severity::Loading)),
         || format!("{node} is removed although its store runs"),
     )?;
-    let recent = ring.auto_removals.iter().find(|one| {
-        one.counts_until_ms > ring_time_ms
-            && one.zone == ring.members[node].zone
-            && !ring.members.contains_key(&one.node)
+    let recent = ring.auto_removals.iter().find(|removal| {
+        removal.counts_until_ms > ring_time_ms
+            && removal.zone == ring.members[node].zone
+            && !ring.members.contains_key(&removal.node)
     });
     ensure(recent.is_none(), || {
         format!("{node} is removed right after {recent:?}")

@@ -13,7 +13,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     if after.repartition.is_some() {
         let same =
             changed_replica_sets(before, after).all(|(_, was, is)| as_set(was) == as_set(is));
-        let waits = after.changes.values().any(|one| !one.phase.ended());
+        let waits = after.changes.values().any(|record| !record.phase.ended());
         ensure(same && after.transition.is_none() && !waits, || {
             "replica sets change during a repartition".to_owned()
         })?;

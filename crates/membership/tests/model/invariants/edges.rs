@@ -49,7 +49,9 @@ fn nodes(
             continue;
         };
         let same_life = (was.handle, was.incarnation) == (is.handle, is.incarnation);
-        let is_lost = before.registered(node).is_some_and(|one| one.lost);
+        let is_lost = before
+            .registered(node)
+            .is_some_and(|registration| registration.lost);
         let is_rebuilt = is_lost && was.handle == is.handle && was.incarnation < is.incarnation;
         ensure(same_life || is_rebuilt, || {
             format!("{node} has another handle or life")
@@ -73,7 +75,7 @@ fn nodes(
         let joins = before
             .transition
             .iter()
-            .any(|one| one.joining.contains(node));
+            .any(|transition| transition.joining.contains(node));
         ensure(was.state != Active || (salvages && joins), || {
             format!("{node} was active and is gone")
         })?;
@@ -86,8 +88,8 @@ fn nodes(
 }
 
 fn steps(before: &RingState, after: &RingState, command: &RingCommand) -> Result<(), String> {
-    let was = before.transition.as_ref().map(|one| one.step);
-    let is = after.transition.as_ref().map(|one| one.step);
+    let was = before.transition.as_ref().map(|transition| transition.step);
+    let is = after.transition.as_ref().map(|transition| transition.step);
     if let Some((ending, well)) = ended(before, after, Some(command)) {
         let from = ending.step;
         let legal = if well {

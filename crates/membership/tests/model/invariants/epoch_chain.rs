@@ -59,7 +59,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
 fn shows_the_same(before: &RingState, after: &RingState) -> bool {
     let shown = |ring: &RingState| {
         let running = ring.transition.as_ref();
-        running.map(|one| (one.id, one.step, one.target.clone()))
+        running.map(|transition| (transition.id, transition.step, transition.target.clone()))
     };
     before.members == after.members
         && before.services() == after.services()

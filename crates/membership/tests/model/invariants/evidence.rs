@@ -106,7 +106,7 @@ impl Roles {
                 roles.owners.insert(*owner);
             }
             if ring.sets(*slot).stayers_must_prove(quorums) {
-                for stayer in is.intersection(&was).filter(|one| *one != owner) {
+                for stayer in is.intersection(&was).filter(|handle| *handle != owner) {
                     roles.owners.insert(*owner);
                     roles.stayers.insert(*stayer);
                     roles.stays.push((*slot, *owner, *stayer));
@@ -184,7 +184,7 @@ fn claimed(
             return ensure(evidence.copies.is_empty(), || "gainers spoke".to_owned());
         }
     };
-    let id = |handle: &Handle| ring.by_handle(*handle).map(|one| one.node_id.clone());
+    let id = |handle: &Handle| ring.by_handle(*handle).map(|member| member.node_id.clone());
     let mut copies: BTreeMap<Option<NodeId>, BTreeMap<NodeId, Vec<Slot>>> = BTreeMap::new();
     let stays = roles
         .stays
@@ -239,10 +239,10 @@ fn is_excused(ring: &RingState, transition: &TransitionState, handle: Handle) ->
     let fenced = transition.target.iter().all(|(slot, new)| {
         let old = ring.slots.list(*slot);
         let read = if is_back { new.as_slice() } else { old };
-        let left = read.iter().filter(|one| !dead.contains(one)).count();
+        let left = read.iter().filter(|handle| !dead.contains(handle)).count();
         !read.contains(&handle) || left + r > read.len()
     });
-    let mut open = ring.changes.values().filter(|one| !one.phase.ended());
+    let mut open = ring.changes.values().filter(|record| !record.phase.ended());
     open.any(|record| {
         let removal = record
             .change
@@ -327,12 +327,14 @@ fn truly_held(
             ensure(copied, || lacks("copied"))
         }
         Step::CatchingUp => {
-            let good = staged.is_some_and(|one| !one.damaged && one.watermark >= one.cut);
+            let good =
+                staged.is_some_and(|staged| !staged.damaged && staged.watermark >= staged.cut);
             ensure(good, || lacks("verified"))
         }
         Step::Joint => {
             let joint = from.joint.get(&key);
-            let good = staged.is_some_and(|one| !one.damaged && one.watermark.as_ref() >= joint);
+            let good =
+                staged.is_some_and(|staged| !staged.damaged && staged.watermark.as_ref() >= joint);
             ensure(joint.is_some() && good, || lacks("merged up to J of"))
         }
         Step::Writing | Step::Verified | Step::Switched | Step::FlippingBack => Ok(()),

@@ -29,11 +29,11 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     let reached = |ring: &RingState, count: fn(&RetainedCopies) -> usize| -> usize {
         let all = ring.retained.iter();
         let is_out = |node| before.is_force_removed(node) || taken_out == Some(node);
-        let of_living = all.filter(|one| !is_out(&one.node));
+        let of_living = all.filter(|copies| !is_out(&copies.node));
         of_living.map(count).sum()
     };
-    let kept = |ring: &RingState| reached(ring, |one| one.kept.len());
-    let may_go = |ring: &RingState| reached(ring, |one| one.permitted.len());
+    let kept = |ring: &RingState| reached(ring, |copies| copies.kept.len());
+    let may_go = |ring: &RingState| reached(ring, |copies| copies.permitted.len());
     match command {
         RingCommand::Permit { copies, evidence } => permitted(seen, before, copies, evidence),
         RingCommand::Released { copies } => {
@@ -157,10 +157,14 @@ fn proven(ring: &RingState, known: &RetainedCopies, proof: &SlotEvidence) -> Res
 /// Checks that the slot has min(rf, nodes with weight) replicas, in as many zones as rf requires.
 fn enough(ring: &RingState, slot: Slot) -> Result<(), String> {
     let candidates = ring.candidates();
-    let weighty = || candidates.iter().filter(|one| one.weight.get() > 0);
+    let weighty = || {
+        candidates
+            .iter()
+            .filter(|candidate| candidate.weight.get() > 0)
+    };
     let rf = usize::from(ring.config.replication.rf);
     let list = ring.slots.list(slot);
-    let zones: BTreeSet<&Zone> = weighty().map(|one| &one.zone).collect();
+    let zones: BTreeSet<&Zone> = weighty().map(|candidate| &candidate.zone).collect();
     let members = list.iter().filter_map(|handle| ring.by_handle(*handle));
     let spread: BTreeSet<&Zone> = members.map(|member| &member.zone).collect();
     let good = list.len() >= rf.min(weighty().count()) && spread.len() >= rf.min(zones.len());
@@ -178,7 +182,8 @@ pub fn after_deletion(
     for slot in deleted {
         let holds = |handle: &&annulus_ring::Handle| {
             let member = ring.by_handle(**handle);
-            let node = member.and_then(|one| nodes.get(&one.node_id)?.life(one.incarnation));
+            let node =
+                member.and_then(|member| nodes.get(&member.node_id)?.life(member.incarnation));
             // A node that has not adopted the slot's empty restart yet has nothing to hold.
             let begun = ring.begun_empty.get(slot);
             let begins = |node: &Node| begun.is_some_and(|begun| node.adopted < *begun);
@@ -192,7 +197,7 @@ pub fn after_deletion(
                 node.is_none_or(|node| node.awaits_refill(*slot))
                     && ring
                         .registered(&member.node_id)
-                        .is_some_and(|one| one.rebuilding)
+                        .is_some_and(|registration| registration.rebuilding)
             };
             member
                 .is_some_and(|member| ring.is_force_removed(&member.node_id) || is_rebuilt(member))
@@ -201,7 +206,7 @@ pub fn after_deletion(
         let held = list.iter().filter(holds).count();
         let needed = list
             .iter()
-            .filter(|one| !is_force_removed(one) || holds(one))
+            .filter(|handle| !is_force_removed(handle) || holds(handle))
             .count();
         ensure(held == needed && held > 0, || {
             format!("{deleter} deleted slot {slot}, and {held} of {needed} hold it")

@@ -126,7 +126,7 @@ impl Memory {
         let Some((before, after)) = seen.rings() else {
             return;
         };
-        let id = |ring: &RingState| ring.transition.as_ref().map(|one| one.id);
+        let id = |ring: &RingState| ring.transition.as_ref().map(|transition| transition.id);
         if id(after).is_some() && id(before) != id(after) {
             let slots = before.slots.slots();
             self.lists = slots

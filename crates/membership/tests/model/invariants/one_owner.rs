@@ -99,7 +99,10 @@ fn begun_empty(
         .any(|(_, removal)| removal.empty.contains(slot));
     ensure(given_up, || format!("slot {slot}: nobody gave it up"))?;
     for handle in before.slots.list(slot) {
-        let mut open = before.changes.values().filter(|one| !one.phase.ended());
+        let mut open = before
+            .changes
+            .values()
+            .filter(|record| !record.phase.ended());
         let is_silent = open.any(|record| {
             let removal = record.change.forced_removal();
             removal.is_some_and(|(node, removal)| {
@@ -149,13 +152,13 @@ fn converted(seen: &Seen<'_>, before: &RingState, after: &RingState) -> Result<(
 /// Batches share no slot, and seal a bounded number of slots.
 fn batches(ring: &RingState) -> Result<(), String> {
     let (mut busy, mut sealed) = (BTreeSet::new(), 0);
-    for one in ring.batches.values() {
-        batch(ring, one)?;
-        for slot in &one.slots {
+    for running in ring.batches.values() {
+        batch(ring, running)?;
+        for slot in &running.slots {
             ensure(busy.insert(slot), || {
                 format!("slot {slot} is in two batches")
             })?;
-            sealed += usize::from(one.intent.is_none());
+            sealed += usize::from(running.intent.is_none());
         }
     }
     let running = ring.batches.len();

@@ -51,8 +51,8 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
             | ChangePhase::Refused(_) => None,
         };
         let named = running
-            .filter(|one| one.changes.contains(id))
-            .map(|one| one.id);
+            .filter(|transition| transition.changes.contains(id))
+            .map(|transition| transition.id);
         let is_chained = after.chain.is_some() && record.undo.is_some() && named.is_none();
         ensure(runs == named || is_chained, || {
             format!("change {id} runs in {runs:?}, and {named:?} names it")
@@ -71,11 +71,11 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
         paused(seen)?;
     }
     if let Some((was, _)) = ended(before, after, Some(command)) {
-        let one = was.id;
-        let still = |record: &annulus_membership::ChangeRecord| matches!(record.phase, ChangePhase::Running(id) if id == one);
+        let ended = was.id;
+        let still = |record: &annulus_membership::ChangeRecord| matches!(record.phase, ChangePhase::Running(id) if id == ended);
         ensure(
             after.chain.is_some() || !after.changes.values().any(still),
-            || format!("transition {one} ended and its change runs"),
+            || format!("transition {ended} ended and its change runs"),
         )?;
     }
     Ok(())
@@ -86,7 +86,9 @@ fn paused(seen: &Seen<'_>) -> Result<(), String> {
     let Some((before, after)) = seen.rings() else {
         return Ok(());
     };
-    let step = |ring: &annulus_membership::RingState| ring.transition.as_ref().map(|one| one.step);
+    let step = |ring: &annulus_membership::RingState| {
+        ring.transition.as_ref().map(|transition| transition.step)
+    };
     let (was, is) = (step(before), step(after));
     let goes_back = is.is_none()
         || is == Some(annulus_ring::Step::FlippingBack)
@@ -102,7 +104,7 @@ fn paused(seen: &Seen<'_>) -> Result<(), String> {
             && before
                 .members
                 .get(owner)
-                .is_some_and(|one| one.availability == Availability::Down)
+                .is_some_and(|member| member.availability == Availability::Down)
     };
     let began = after
         .batches

@@ -16,7 +16,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
         return Ok(());
     }
     let is_member = |handle: &Handle| after.by_handle(*handle).is_some();
-    let handles: BTreeSet<Handle> = after.members.values().map(|one| one.handle).collect();
+    let handles: BTreeSet<Handle> = after.members.values().map(|member| member.handle).collect();
     ensure(handles.len() == after.members.len(), || {
         "two members have one handle".to_owned()
     })?;
@@ -57,7 +57,10 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
 /// requires.
 fn settled(before: &RingState, after: &RingState) -> Result<(), String> {
     let rf = usize::from(after.config.replication.rf);
-    let carried_out = before.transition.iter().flat_map(|one| &one.changes);
+    let carried_out = before
+        .transition
+        .iter()
+        .flat_map(|transition| &transition.changes);
     let carried_out = carried_out.filter_map(|id| before.changes.get(id));
     let carried_out: Vec<&Change> = carried_out.map(|record| &record.change).collect();
     let fewer_zones = carried_out

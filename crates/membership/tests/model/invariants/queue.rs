@@ -32,7 +32,9 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
                     .map(|living| (living.birth, living.incarnation))
             };
             let replaced = life(before) != life(after) && before.members.contains_key(node);
-            let is_lost = before.registered(node).is_some_and(|one| one.lost);
+            let is_lost = before
+                .registered(node)
+                .is_some_and(|registration| registration.lost);
             ensure(!replaced || is_lost, || {
                 format!("{node} is a member and got another life")
             })
@@ -44,7 +46,12 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
 /// The number of nodes and zones with weight once every accepted change is done.
 fn expected(ring: &RingState) -> (usize, usize) {
     let expected = fold::after_queue(ring);
-    let weighty = || expected.members.values().filter(|one| one.1.get() > 0);
-    let zones: BTreeSet<&Zone> = weighty().map(|one| &one.0).collect();
+    let weighty = || {
+        expected
+            .members
+            .values()
+            .filter(|member| member.1.get() > 0)
+    };
+    let zones: BTreeSet<&Zone> = weighty().map(|member| &member.0).collect();
     (weighty().count(), zones.len())
 }

@@ -11,7 +11,8 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
         return Ok(());
     };
     let soak = before.transition.as_ref();
-    let soak = soak.filter(|one| one.step == Step::Switched && !before.config.kind.is_durable());
+    let soak = soak
+        .filter(|transition| transition.step == Step::Switched && !before.config.kind.is_durable());
     let soak = soak.ok_or("a salvage outside a cache's soak")?;
     let is_up = |handle| before.by_handle(handle).unwrap().availability == Availability::Up;
     for slot in after.slots.slots() {

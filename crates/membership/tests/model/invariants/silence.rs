@@ -32,7 +32,8 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
             let Some(batch) = before.batches.get(batch) else {
                 return Err(format!("batch {batch} was not running"));
             };
-            let refuses = |member: &Member| fenced.iter().any(|one| one.node == member.node_id);
+            let refuses =
+                |member: &Member| fenced.iter().any(|replica| replica.node == member.node_id);
             let all = batch.slots.iter();
             all.copied()
                 .try_for_each(|slot| no_write_quorum_remains(before, slot, refuses))

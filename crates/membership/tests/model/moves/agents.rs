@@ -350,11 +350,11 @@ fn letter(world: &World, words: Words<'_>) -> Option<usize> {
 
 /// Picks a node by its role in the transition, so that every role is killed often enough.
 pub fn victim(world: &World, rng: &mut Rng) -> Option<String> {
-    let Some((ring, one)) = transition(world) else {
+    let Some((ring, running)) = transition(world) else {
         return any_name(world, rng);
     };
     let part = rng.u8(..4);
-    let slots: Vec<_> = one.target.keys().collect();
+    let slots: Vec<_> = running.target.keys().collect();
     let sets = ring.sets(**one_of(&slots, rng)?);
     let handle = match part {
         0 => sets.gainers().next(),
@@ -386,10 +386,10 @@ pub fn dies(world: &mut World, words: Words<'_>) {
 /// The failure kinds that the node's death counts as, given its roles in the running transition.
 fn parts(world: &World, id: &NodeId) -> Vec<Failure> {
     let mut parts = Vec::new();
-    if let Some((ring, one)) = transition(world)
+    if let Some((ring, running)) = transition(world)
         && let Some(me) = ring.members.get(id).map(|member| member.handle)
     {
-        let sets = || one.target.keys().map(|slot| ring.sets(*slot));
+        let sets = || running.target.keys().map(|slot| ring.sets(*slot));
         if sets().any(|sets| sets.gainers().any(|gainer| gainer == me)) {
             parts.push(Failure::GainerDies);
         }

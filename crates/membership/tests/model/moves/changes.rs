@@ -87,7 +87,7 @@ pub const VERBS: &[Verb] = &[
         weight: 6,
         draw: |world, _| {
             let ring = world.ring_state()?;
-            let down = |one: &annulus_ring::Member| one.availability == Availability::Down;
+            let down = |member: &annulus_ring::Member| member.availability == Availability::Down;
             let waits = ring.auto_remove_ms.is_some() && ring.members.values().any(down);
             waits.then(String::new)
         },
@@ -129,7 +129,7 @@ pub const VERBS: &[Verb] = &[
                 .ring_state()?
                 .pins
                 .iter()
-                .map(|one| one.1.clone())
+                .map(|pin| pin.1.clone())
                 .collect();
             let node = match one_of(&pinned, rng) {
                 Some(node) if rng.u8(..4) > 0 => node.clone(),
@@ -183,8 +183,8 @@ pub const VERBS: &[Verb] = &[
             let choices = [
                 "2 2 1", "2 1 2", "3 2 2", "3 3 1", "4 3 2", "5 3 3", "3 1 1", "9 0 1",
             ];
-            let one = choices[rng.usize(..choices.len())];
-            Some(format!("{one}{}", accepts(rng)))
+            let choice = choices[rng.usize(..choices.len())];
+            Some(format!("{choice}{}", accepts(rng)))
         },
         act: |world, words| {
             let part = |at| u8::try_from(words.number(at)?).ok();
@@ -246,7 +246,7 @@ pub const VERBS: &[Verb] = &[
         name: "plans",
         weight: 10,
         draw: |world, rng| {
-            let one = |rng: &mut Rng| {
+            let change = |rng: &mut Rng| {
                 Some(match rng.u8(..4) {
                     0 => format!("join {}", newcomer(world, rng)?),
                     1 => format!("drain {}", pick_node(world, rng)?),
@@ -257,9 +257,9 @@ pub const VERBS: &[Verb] = &[
                     ),
                 })
             };
-            let first = one(rng)?;
+            let first = change(rng)?;
             Some(match rng.u8(..3) {
-                0 => format!("{first}, {}", one(rng)?),
+                0 => format!("{first}, {}", change(rng)?),
                 _ => first,
             })
         },
@@ -356,8 +356,8 @@ fn pick_node(world: &World, rng: &mut Rng) -> Option<NodeId> {
 fn dead(world: &World, rng: &mut Rng) -> Option<NodeId> {
     let members = world.ring_state()?.members.values();
     let down: Vec<&NodeId> = members
-        .filter(|one| one.availability == Availability::Down)
-        .map(|one| &one.node_id)
+        .filter(|member| member.availability == Availability::Down)
+        .map(|member| &member.node_id)
         .collect();
     match one_of(&down, rng) {
         Some(node) => Some((*node).clone()),

@@ -17,7 +17,7 @@ pub const VERBS: &[Verb] = &[
         act: |world, words| {
             let level = words
                 .number(0)
-                .map_or(FeatureLevel::NEWEST, |it| FeatureLevel(it as u32));
+                .map_or(FeatureLevel::NEWEST, |level| FeatureLevel(level as u32));
             world.apply(None, Command::RaiseLevel { level });
             world.varies_layout = true;
         },

@@ -270,7 +270,7 @@ fn removes_lost_nodes(world: &mut World) {
             accepts_zone_loss: false,
         };
         let running = ring.transition.as_ref().filter(|_| ring.seals_at_switch());
-        let running = running.and_then(|one| one.changes.first().copied());
+        let running = running.and_then(|transition| transition.changes.first().copied());
         let outcome = world.request(RingCommand::Change {
             change: Change::Remove { node, removal },
             expected_layout_epoch: None,
@@ -373,7 +373,7 @@ fn at_rest(world: &World) -> bool {
             .values()
             .all(|member| member.availability == Availability::Up)
         && !ring.members.keys().any(|id| reports.is_damped(id))
-        && !ring.members.keys().any(|id| ring.registered(id).is_some_and(|one| one.rebuilding))
+        && !ring.members.keys().any(|id| ring.registered(id).is_some_and(|registration| registration.rebuilding))
         // A rollback can end before the leader notices that the restored owner is dead.
         && !ring.members.keys().any(|id| world.nodes.get(id).is_some_and(|node| !node.runs))
         && next_step(

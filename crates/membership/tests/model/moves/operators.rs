@@ -104,7 +104,7 @@ pub const VERBS: &[Verb] = &[
         weight: 14,
         draw: |world, rng| {
             let ring = world.ring_state()?;
-            let step = ring.transition.as_ref().map(|one| one.step);
+            let step = ring.transition.as_ref().map(|transition| transition.step);
             let goes_back = matches!(step, Some(Step::Switched | Step::FlippingBack));
             let id = match rng.u8(..10) {
                 0 => ring.next_change.0,
@@ -147,7 +147,8 @@ pub const VERBS: &[Verb] = &[
         name: "settle",
         weight: 6,
         draw: |world, rng| {
-            let is_soaking = transition(world).is_some_and(|(_, one)| one.step == Step::Switched);
+            let is_soaking =
+                transition(world).is_some_and(|(_, transition)| transition.step == Step::Switched);
             (is_soaking || rng.u8(..4) == 0).then(String::new)
         },
         act: |world, _| {

@@ -119,7 +119,7 @@ fn restore(world: &mut World, _: Words<'_>) {
             .life(member.incarnation)
             .is_none()
     });
-    let is_cutover = current.cutover.map(|one| one.epoch) == Some(current.converted);
+    let is_cutover = current.cutover.map(|cutover| cutover.epoch) == Some(current.converted);
     if is_ahead || is_discarded || (current.converted > truth.epoch && !is_cutover) {
         return;
     }
@@ -149,7 +149,10 @@ fn restore(world: &mut World, _: Words<'_>) {
             assert!(node.runs && report(node).view_id.checksum == Some(truth.checksum));
         }
     }
-    let step = adopted.transition.as_ref().map(|one| one.step);
+    let step = adopted
+        .transition
+        .as_ref()
+        .map(|transition| transition.step);
     *world.coverage.restores.entry(step).or_default() += 1;
     world.coverage.restored(adopted);
     let reporting = world.nodes.values_mut().filter(|node| node.runs);
@@ -179,11 +182,16 @@ fn preserved(ring: &RingState) -> impl PartialEq + std::fmt::Debug {
             &ring.repartition,
             ring.balance.settings,
             ring.cutover
-                .map(|one| (one.session, one.stopped, one.epoch)),
+                .map(|cutover| (cutover.session, cutover.stopped, cutover.epoch)),
         ),
-        ring.transition
-            .as_ref()
-            .map(|one| (one.id, one.step, &one.target, &one.afterwards)),
+        ring.transition.as_ref().map(|transition| {
+            (
+                transition.id,
+                transition.step,
+                &transition.target,
+                &transition.afterwards,
+            )
+        }),
         open.map(|(id, record)| (id, &record.change, &record.phase))
             .collect::<Vec<_>>(),
         ring.members

@@ -53,7 +53,8 @@ pub const VERBS: &[Verb] = &[
         weight: 0,
         draw: |_, rng| Some(rng.u8(..3).to_string()),
         act: |world, words| {
-            let step = super::transition(world).map_or(0, |(_, one)| one.step_epoch.0);
+            let step =
+                super::transition(world).map_or(0, |(_, transition)| transition.step_epoch.0);
             let entered = Epoch(step.saturating_sub(words.number(0).unwrap_or_default()));
             let _ = world.propose(RingCommand::Unseal { entered });
         },
@@ -94,7 +95,10 @@ fn finishes_unflushed(world: &mut World, _: Words<'_>) {
     let Some(ring) = world.ring_state().filter(|ring| ring.repartition.is_some()) else {
         return;
     };
-    let begun = ring.conversion.as_ref().map_or(ring.epoch, |one| one.begun);
+    let begun = ring
+        .conversion
+        .as_ref()
+        .map_or(ring.epoch, |conversion| conversion.begun);
     let evidence = ring.members.values().map(|member| NodeEvidence {
         node: member.node_id.clone(),
         incarnation: member.incarnation,

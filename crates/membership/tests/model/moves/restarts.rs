@@ -105,7 +105,8 @@ pub const VERBS: &[Verb] = &[
             world.request(RingCommand::Rebuild { node, stopped });
             let (birth, living) = (Birth(world.fresh_id()), agents::living(world, &id));
             let registered = world.ring_state().and_then(|ring| ring.registered(&id));
-            let is_lost = registered.is_some_and(|one| one.lost) && words.get(1).is_none();
+            let is_lost =
+                registered.is_some_and(|registration| registration.lost) && words.get(1).is_none();
             let Some(node) = world.nodes.get_mut(&id) else {
                 return;
             };

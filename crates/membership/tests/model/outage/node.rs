@@ -174,7 +174,7 @@ impl World {
             .outage
             .saved
             .as_ref()
-            .and_then(|one| one.state.as_ref());
+            .and_then(|saved| saved.state.as_ref());
         let is_usable = saved.is_some_and(|ring| {
             let member = ring.members.get(id);
             self.has_numbering_of(ring)
@@ -215,7 +215,7 @@ impl World {
         let is_listed = ring
             .members
             .get(peer)
-            .is_some_and(|one| one.endpoint == to.registration.endpoint);
+            .is_some_and(|member| member.endpoint == to.registration.endpoint);
         let Some(shown) = offer.filter(|_| !from.linked && is_listed) else {
             return;
         };

@@ -178,7 +178,7 @@ impl Cell {
             };
             let mut changes = ring.changes.iter();
             let removal =
-                changes.find(|(_, one)| !one.phase.ended() && forced_removal(&one.change));
+                changes.find(|(_, record)| !record.phase.ended() && forced_removal(&record.change));
             let withdraw = |line: &String| names(line, &node) && line.contains("abort");
             match removal.map(|(change, _)| *change) {
                 None => self.forced_removal(&node).unwrap(),

@@ -173,13 +173,13 @@ impl Roles {
         let (mut gainers, mut losers, mut owners) = (Vec::new(), Vec::<&Handle>::new(), Vec::new());
         for (slot, new) in target {
             let old = ring.slots.list(*slot);
-            gainers.extend(new.iter().filter(|one| !old.contains(one)));
-            losers.extend(old.iter().filter(|one| !new.contains(one)));
-            owners.extend(old.iter().take(1).filter(|one| new.contains(one)));
+            gainers.extend(new.iter().filter(|handle| !old.contains(handle)));
+            losers.extend(old.iter().filter(|handle| !new.contains(handle)));
+            owners.extend(old.iter().take(1).filter(|handle| new.contains(handle)));
         }
-        losers.retain(|one| !world.silent().contains(&name(one)));
+        losers.retain(|handle| !world.silent().contains(&name(handle)));
         let (gainer, loser) = (gainers.first().copied(), losers.first().copied());
-        let others = |one: &&&Handle| Some(**one) != gainer && Some(**one) != loser;
+        let others = |handle: &&&Handle| Some(**handle) != gainer && Some(**handle) != loser;
         let owner = owners.iter().find(others).or(owners.first()).copied();
         Self {
             gainer: gainer.map(name),

@@ -91,7 +91,10 @@ impl Script {
     }
 
     fn step(&self) -> Option<Step> {
-        self.ring_state().transition.as_ref().map(|one| one.step)
+        self.ring_state()
+            .transition
+            .as_ref()
+            .map(|transition| transition.step)
     }
 
     fn owns(&self, node: &NodeId) -> bool {

@@ -117,9 +117,9 @@ fn seal(world: &Script, node: &str) -> NodeEvidence {
 
 /// Proposes the end of the last failover with this evidence, once its nodes have really sealed.
 fn succeed(world: &mut Script, fenced: Vec<NodeEvidence>, read: &[&str]) -> Result<(), Rejection> {
-    for one in &fenced {
+    for replica in &fenced {
         // Their reports are dropped, so that only the test ends the batch.
-        world.world.node_acts(&one.node);
+        world.world.node_acts(&replica.node);
     }
     let batch = world.ring_state().last_batch;
     let read = read.iter().map(|node| id(node)).collect();
@@ -268,7 +268,7 @@ fn a_transition_waits_for_an_unresponsive_outgoing_replica_before_it_ends() {
     assert_eq!(ring.members[&id("c")].availability, Availability::Down);
     let waits = waiting_for(&world.state, ring, &world.reports, world.now_ms);
     assert!(
-        waits.iter().any(|one| one.contains("waiting for c")),
+        waits.iter().any(|wait| wait.contains("waiting for c")),
         "{waits:?}"
     );
     // `decide` also rejects a leader that proposes the end without c.
@@ -315,7 +315,7 @@ fn the_status_names_an_unresponsive_source_that_blocks_an_incoming_replica() {
     assert_eq!(world.step(), Some(Step::Copying));
     let ring = world.ring_state();
     let waits = waiting_for(&world.state, ring, &world.reports, world.now_ms);
-    let named = |one: &String| one.contains("source a, last heartbeat");
+    let named = |wait: &String| wait.contains("source a, last heartbeat");
     assert!(waits.iter().any(named), "{waits:?}");
 }
 
@@ -338,8 +338,8 @@ fn the_status_shows_the_lag_of_an_incoming_replica_until_it_catches_up() {
         assert_eq!(world.leader_acts(), None, "neither forth nor back");
         let ring = world.ring_state();
         let waits = waiting_for(&world.state, ring, &world.reports, world.now_ms);
-        let named = |one: &String| {
-            one.contains("for g to verify") && one.contains("slot 1 lags new writes by 41")
+        let named = |wait: &String| {
+            wait.contains("for g to verify") && wait.contains("slot 1 lags new writes by 41")
         };
         assert!(waits.iter().any(named), "{waits:?}");
     }

@@ -110,7 +110,8 @@ pub const FORGERIES: &[Forgery] = &[
         let ring = world.ring_state()?;
         let member = pick_of(ring.members.values(), pick)?;
         // A member whose directory was declared lost may bring a new one, so that would be no forgery.
-        ring.registered(&member.node_id).filter(|one| !one.lost)?;
+        ring.registered(&member.node_id)
+            .filter(|registration| !registration.lost)?;
         let registration = Registration {
             node: member.node_id.clone(),
             birth: Birth(u128::MAX - pick as u128),

@@ -113,8 +113,12 @@ fn over(
 /// Whether the slot has fewer replicas, or spans fewer zones, than rf and the members allow.
 fn is_thin(ring: &RingState, slot: Slot) -> bool {
     let candidates = ring.candidates();
-    let weighty = || candidates.iter().filter(|one| one.weight.get() > 0);
-    let all: BTreeSet<&Zone> = weighty().map(|one| &one.zone).collect();
+    let weighty = || {
+        candidates
+            .iter()
+            .filter(|candidate| candidate.weight.get() > 0)
+    };
+    let all: BTreeSet<&Zone> = weighty().map(|candidate| &candidate.zone).collect();
     let members = ring
         .slots
         .list(slot)
@@ -156,7 +160,7 @@ fn permit(
             hit_permille: None,
         })
         .collect();
-    members.sort_by(|one, other| one.node.cmp(&other.node));
+    members.sort_by(|a, b| a.node.cmp(&b.node));
     let mut proof = SlotEvidence { slot, members };
     alter(&mut proof)?;
     let command = RingCommand::Permit {

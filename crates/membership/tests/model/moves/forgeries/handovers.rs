@@ -47,7 +47,7 @@ pub const FORGERIES: &[Forgery] = &[
     }),
     // In the prepared step, a handover may go only to the slot's owner in the target.
     ("wave-past-the-target", |world, pick| {
-        let (ring, one) = transition(world)?;
+        let (ring, running) = transition(world)?;
         let altered = |(slot, new): (&Slot, &annulus_ring::List)| {
             let list = ring.slots.list(*slot);
             let other = list
@@ -56,19 +56,19 @@ pub const FORGERIES: &[Forgery] = &[
                 .find(|handle| new.first() != Some(*handle));
             Some((*slot, *list.first()?, *other?))
         };
-        let (slot, owner, other) = pick_of(one.target.iter().filter_map(altered), pick)?;
-        (one.step == Step::Prepared).then(|| begin(world, ring, owner, other, vec![slot]))?
+        let (slot, owner, other) = pick_of(running.target.iter().filter_map(altered), pick)?;
+        (running.step == Step::Prepared).then(|| begin(world, ring, owner, other, vec![slot]))?
     }),
     ("wave-of-what-moves", |world, pick| {
-        let (ring, one) = transition(world)?;
-        let slot = *pick_of(one.target.keys(), pick)?;
+        let (ring, running) = transition(world)?;
+        let slot = *pick_of(running.target.keys(), pick)?;
         let list = ring.slots.list(slot);
-        let target_owner = one.target[&slot].first();
+        let target_owner = running.target[&slot].first();
         let other = list
             .iter()
             .skip(1)
             .find(|handle| Some(*handle) != target_owner);
-        (one.step > Step::Prepared).then(|| {
+        (running.step > Step::Prepared).then(|| {
             let successor = other.or_else(|| list.get(1));
             begin(world, ring, *list.first()?, *successor?, vec![slot])
         })?
@@ -174,7 +174,10 @@ fn failover(
     let pairs = ring.slots.slots().flat_map(|slot| {
         let list = ring.slots.list(slot);
         let owner = list.first().and_then(|owner| ring.by_handle(*owner));
-        let others = list.iter().skip(1).filter_map(|one| ring.by_handle(*one));
+        let others = list
+            .iter()
+            .skip(1)
+            .filter_map(|handle| ring.by_handle(*handle));
         others.filter_map(move |other| Some((slot, owner?, other)))
     });
     let mut fitting = pairs.filter(|(_, owner, other)| owner.availability == of && to(other));

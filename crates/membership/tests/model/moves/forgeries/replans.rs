@@ -9,8 +9,9 @@ use crate::{moves::transition, suite::World};
 pub const FORGERIES: &[Forgery] = &[
     // Legal before the switch, although a real leader would wait longer.
     ("replan-without-a-joiner", |world, pick| {
-        without(world, pick, |_, one, member| {
-            member.availability == Availability::Down && one.joining.contains(&member.node_id)
+        without(world, pick, |_, transition, member| {
+            member.availability == Availability::Down
+                && transition.joining.contains(&member.node_id)
         })
     }),
     // Legal in every step, although a real leader would need a reason.
@@ -19,14 +20,14 @@ pub const FORGERIES: &[Forgery] = &[
         Some(world.on_ring(RingCommand::Requeue { transition }))
     }),
     ("replan-after-the-switch", |world, pick| {
-        let switched = |one: &TransitionState| one.step >= Step::Switched;
-        without(world, pick, |_, one, _| switched(one))
+        let switched = |transition: &TransitionState| transition.step >= Step::Switched;
+        without(world, pick, |_, transition, _| switched(transition))
     }),
     ("replan-for-nothing", |world, pick| {
-        without(world, pick, |ring, one, member| {
-            let goes =
-                one.joining.contains(&member.node_id) || ring.is_force_removed(&member.node_id);
-            member.availability == Availability::Down && one.step < Step::Switched && !goes
+        without(world, pick, |ring, transition, member| {
+            let goes = transition.joining.contains(&member.node_id)
+                || ring.is_force_removed(&member.node_id);
+            member.availability == Availability::Down && transition.step < Step::Switched && !goes
         })
     }),
 ];
@@ -36,14 +37,14 @@ fn without(
     pick: usize,
     fits: impl Fn(&RingState, &TransitionState, &Member) -> bool,
 ) -> Option<annulus_membership::Command> {
-    let (ring, one) = transition(world)?;
+    let (ring, running) = transition(world)?;
     let fitting = ring
         .members
         .values()
-        .filter(|member| fits(ring, one, member));
+        .filter(|member| fits(ring, running, member));
     let node = pick_of(fitting, pick)?.node_id.clone();
     Some(world.on_ring(RingCommand::Replan {
-        transition: one.id,
+        transition: running.id,
         without: node,
     }))
 }

@@ -53,10 +53,10 @@ pub const FORGERIES: &[Forgery] = &[
         })
     }),
     ("step-with-unequal-roots", |world, pick| {
-        let (_, one) = transition(world)?;
+        let (_, running) = transition(world)?;
         altered(world, |evidence| {
             let entry = pick_of(&mut evidence.copies, pick)?;
-            match one.step {
+            match running.step {
                 // The two hashes must match, except after copying, where the owner's hash must be absent.
                 Step::Copying => entry.source_root = Some(entry.gainer_root),
                 _ => entry.gainer_root.0[0] ^= 1,
@@ -66,27 +66,27 @@ pub const FORGERIES: &[Forgery] = &[
     }),
     // Advances before the soak, an owner's handover, a handover batch or a pause has ended.
     ("step-too-early", |world, _| {
-        let (ring, one) = transition(world)?;
+        let (ring, running) = transition(world)?;
         let leaves = |(slot, new): (&annulus_ring::Slot, &annulus_ring::List)| {
             let owner = ring.slots.list(*slot).first();
             owner.is_some_and(|owner| !new.contains(owner))
         };
-        let over_at = one.step_since_ms + ring.config.soak_ms;
-        let waits = match one.step {
+        let over_at = running.step_since_ms + ring.config.soak_ms;
+        let waits = match running.step {
             // A single replica has no successor to hand over to before the switch.
-            Step::Prepared => one.target.iter().any(leaves) && !ring.seals_at_switch(),
-            Step::Switched => !one.settle_now && world.state.ring_time_ms < over_at,
+            Step::Prepared => running.target.iter().any(leaves) && !ring.seals_at_switch(),
+            Step::Switched => !running.settle_now && world.state.ring_time_ms < over_at,
             _ => false,
         };
-        let paused = ring.paused.is_some() && one.step != Step::FlippingBack;
+        let paused = ring.paused.is_some() && running.step != Step::FlippingBack;
         let early = waits || paused || !ring.batches.is_empty();
-        early.then(|| advance(world, one, one.step, whole(ring, one)))
+        early.then(|| advance(world, running, running.step, whole(ring, running)))
     }),
     ("step-from-another", |world, pick| {
-        let (ring, one) = transition(world)?;
-        let others = Step::ALL.into_iter().filter(|step| *step != one.step);
+        let (ring, running) = transition(world)?;
+        let others = Step::ALL.into_iter().filter(|step| *step != running.step);
         let from = pick_of(others, pick)?;
-        Some(advance(world, one, from, whole(ring, one)))
+        Some(advance(world, running, from, whole(ring, running)))
     }),
     ("step-of-no-transition", |world, _| {
         let ring = world.ring_state()?;
@@ -138,8 +138,8 @@ fn advance(
 }
 
 fn altered(world: &World, alter: impl FnOnce(&mut Evidence) -> Option<()>) -> Option<Command> {
-    let (ring, one) = transition(world)?;
-    let mut evidence = whole(ring, one);
+    let (ring, running) = transition(world)?;
+    let mut evidence = whole(ring, running);
     alter(&mut evidence)?;
-    Some(advance(world, one, one.step, evidence))
+    Some(advance(world, running, running.step, evidence))
 }

@@ -60,7 +60,7 @@ pub const FORGERIES: &[Forgery] = &[
         let candidates = fold::fold(ring).candidates;
         let stays = |handle: &Handle| {
             let mut all = candidates.iter();
-            all.any(|one| one.handle == *handle && one.weight.get() > 0)
+            all.any(|candidate| candidate.handle == *handle && candidate.weight.get() > 0)
         };
         altered(world, |ring, target| {
             let leaves = |at: &usize| !ring.slots.list(target[*at].slot).iter().all(stays);
@@ -77,7 +77,8 @@ pub const FORGERIES: &[Forgery] = &[
         let pins: Vec<_> = rules.pins.iter().chain(&rules.owners).collect();
         let zone_of = |handle: &Handle| {
             let mut all = fold.candidates.iter();
-            all.find(|one| one.handle == *handle).map(|one| &one.zone)
+            all.find(|candidate| candidate.handle == *handle)
+                .map(|candidate| &candidate.zone)
         };
         let unmet = |slot: annulus_ring::Slot| {
             let list = ring.slots.list(slot);
@@ -91,14 +92,20 @@ pub const FORGERIES: &[Forgery] = &[
             }
             let pinned = target.iter().enumerate().filter_map(|(at, change)| {
                 let of_slot = pins.iter().filter(|pin| pin.slot == change.slot);
-                let place = |handle| change.to.iter().skip(1).position(|one| *one == handle);
+                let place = |handle| {
+                    change
+                        .to
+                        .iter()
+                        .skip(1)
+                        .position(|replica| *replica == handle)
+                };
                 Some((at, of_slot.filter_map(|pin| place(pin.handle)).next()? + 1))
             });
             let (at, place) = pick_of(pinned, pick)?;
             let list = &mut target[at].to;
-            let twin = fold.candidates.iter().find(|one| {
-                let same_zone = Some(&one.zone) == zone_of(&list[place]);
-                one.weight.get() > 0 && same_zone && !list.contains(&one.handle)
+            let twin = fold.candidates.iter().find(|candidate| {
+                let same_zone = Some(&candidate.zone) == zone_of(&list[place]);
+                candidate.weight.get() > 0 && same_zone && !list.contains(&candidate.handle)
             })?;
             list[place] = twin.handle;
             Some(())
@@ -110,15 +117,16 @@ pub const FORGERIES: &[Forgery] = &[
         let candidates = fold::fold(ring).candidates;
         let zone_of = |handle: &Handle| {
             let mut all = candidates.iter();
-            all.find(|one| one.handle == *handle).map(|one| &one.zone)
+            all.find(|candidate| candidate.handle == *handle)
+                .map(|candidate| &candidate.zone)
         };
         // Replace the last replica with another node from the owner's zone.
         let twin = |list: &List| {
             let (owner, rest) = (list.first()?, list.len().checked_sub(1)?);
             let mut all = candidates.iter();
-            let twin = all.find(|one| {
-                let new = !list[..rest].contains(&one.handle);
-                new && one.weight.get() > 0 && Some(&one.zone) == zone_of(owner)
+            let twin = all.find(|candidate| {
+                let new = !list[..rest].contains(&candidate.handle);
+                new && candidate.weight.get() > 0 && Some(&candidate.zone) == zone_of(owner)
             })?;
             (rest > 0 && zone_of(owner) != zone_of(&list[rest])).then_some(twin.handle)
         };
