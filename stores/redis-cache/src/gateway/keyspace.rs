@@ -402,7 +402,7 @@ impl Ring {
         while let Some(from) = next {
             let page = self.page(from, Scope::Holders, &PAGE, caller).await?;
             let mut ops = Vec::from_iter(page.keys.into_iter().map(|key| Op {
-                command: Command::new(resp::strings(&[b"UNLINK", &key[..]]), Kind::Write),
+                command: Command::new(resp::strings(&[&b"UNLINK"[..], &key[..]]), Kind::Write),
                 keys: [key].into(),
                 miss: None,
             }));

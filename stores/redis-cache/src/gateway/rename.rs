@@ -154,7 +154,7 @@ impl Rename {
             Stage::Trial => {
                 reply.map_err(explain_restore).map_err(harmless)?;
                 if deadline::is_rounded(self.deadline) {
-                    let bytes = resp::strings(&[b"PEXPIRETIME", &self.from[..]]);
+                    let bytes = resp::strings(&[&b"PEXPIRETIME"[..], &self.from[..]]);
                     (
                         Stage::ExactDeadline,
                         on(&self.from, Command::new(bytes, Kind::Read)),
@@ -222,7 +222,14 @@ impl Rename {
     /// Restores `dump` as `key` on the destination's server, with the deadline `at`, or 0 for none.
     fn restore(&self, key: &[u8], at: i64, dump: &[u8], handling: Handling) -> Op {
         let at = at.to_string();
-        let bytes = resp::strings(&[b"RESTORE", key, at.as_bytes(), dump, b"ABSTTL", b"REPLACE"]);
+        let bytes = resp::strings(&[
+            &b"RESTORE"[..],
+            key,
+            at.as_bytes(),
+            dump,
+            b"ABSTTL",
+            b"REPLACE",
+        ]);
         on(&self.to, Command::new(bytes, Kind::Write).with(handling))
     }
 }

@@ -221,7 +221,8 @@ impl Shared {
 
     /// Reads the deadlines of [`Self::rounded`] outside the script.
     fn deadline_unit(&mut self, flight: &Flight) -> Option<Unit> {
-        let read = |key: &[u8]| Command::new(resp::strings(&[b"PEXPIRETIME", key]), Kind::Read);
+        let read =
+            |key: &[u8]| Command::new(resp::strings(&[&b"PEXPIRETIME"[..], key]), Kind::Read);
         let commands = SmallVec::from_iter(self.rounded().iter().map(|(key, _)| read(key)));
         let sender = match self.attempt.stage {
             Stage::Peeked(_) => self.attempt.peers[0],
