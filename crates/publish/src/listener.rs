@@ -1,9 +1,12 @@
 //! Listener setup for long-lived watch connections, including the detection of dead peers.
 
-use std::{io, pin::pin, time::Duration};
+#[cfg(target_os = "linux")]
+use std::time::Duration;
+use std::{io, pin::pin};
 
 use annulus_security::{Connection, Gate};
 use futures::{Stream, StreamExt as _, future::BoxFuture};
+#[cfg(target_os = "linux")]
 use socket2::SockRef;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -15,6 +18,7 @@ use tonic::transport::server::{Connected, TcpIncoming};
 use crate::connection::{self, Services};
 
 /// The kernel closes a connection when sent data stays unacknowledged for this long.
+#[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The listener's incoming connections, with the socket options for watch streams.

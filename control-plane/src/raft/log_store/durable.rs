@@ -9,7 +9,7 @@
 
 #![allow(unsafe_code)]
 
-use std::{os::fd::AsRawFd, path::Path};
+use std::path::Path;
 
 use crate::raft::StartError;
 
@@ -46,6 +46,8 @@ pub extern "C" fn sync_file_range(
 /// Calls `sync_file_range` on a scratch file with a negative offset, which only the override accepts.
 #[cfg(target_os = "linux")]
 pub(super) fn verify(path: &Path) -> Result<(), StartError> {
+    use std::os::fd::AsRawFd as _;
+
     let scratch = std::fs::File::open(path).map_err(|error| StartError::io(path, error))?;
     // SAFETY: the call takes only integers, and the descriptor is open while `scratch` lives. It
     // goes through libc's declaration on purpose, to test which definition the linker chose for sled.
