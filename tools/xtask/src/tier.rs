@@ -33,7 +33,7 @@ pub enum Area {
     Soak,
     /// Upgrades from each release, and the libraries' APIs
     Compatibility,
-    /// Packages, installation, API documentation and licenses
+    /// Packages, installation, other platforms, API documentation and licenses
     Packages,
     /// The patches in tests/mutants
     Mutants,
