@@ -1,5 +1,7 @@
 //! `cargo x`: development tasks for contributors and CI.
 
+#[cfg(test)]
+mod build_plans;
 mod dist;
 mod long;
 mod mutants;
