@@ -8,7 +8,7 @@ use std::{
 };
 
 use annulus_kv::{limits::check_key, load::MAX_KEYS};
-use annulus_simulate::{lines::Lines, progress::Progress};
+use annulus_simulate::{InputError, lines::Lines, progress::Progress};
 
 use crate::exit::{Failure, Result};
 use crate::input::key::decoded;
@@ -51,7 +51,7 @@ impl Pages {
     /// Usage, if the input is not text.
     pub fn from_stdin(hex: bool, raw: bool) -> Result<Self> {
         Ok(Self {
-            lines: Lines::new(std::io::stdin().lock(), STDIN, raw, &Notes)?,
+            lines: Lines::new(std::io::stdin().lock(), STDIN, raw, &Notes).map_err(usage_error)?,
             hex,
             raw,
             skipped: false,
@@ -66,7 +66,7 @@ impl Pages {
     pub fn next_page(&mut self) -> Result<Vec<Vec<u8>>> {
         let (mut keys, mut bytes) = (Vec::new(), 0);
         while !self.ended && keys.len() < PAGE.keys && bytes < PAGE.bytes {
-            let Some((line, key)) = self.lines.next_key()? else {
+            let Some((line, key)) = self.lines.next_key().map_err(usage_error)? else {
                 self.ended = true;
                 break;
             };
@@ -112,11 +112,11 @@ pub fn read_file(path: &Path, raw: bool) -> Result<KeyFile> {
 }
 
 fn read_lines(from: impl BufRead, name: &str, raw: bool, limit: Size) -> Result<KeyFile> {
-    let mut lines = Lines::new(from, name, raw, &Notes)?;
+    let mut lines = Lines::new(from, name, raw, &Notes).map_err(usage_error)?;
     let mut file = KeyFile::default();
     let mut positions: HashMap<Vec<u8>, usize> = HashMap::new();
     let mut total = 0;
-    while let Some((line, key)) = lines.next_key()? {
+    while let Some((line, key)) = lines.next_key().map_err(usage_error)? {
         if key.is_empty() {
             file.empty_lines += 1;
             continue;
@@ -154,6 +154,11 @@ fn read_lines(from: impl BufRead, name: &str, raw: bool, limit: Size) -> Result<
 pub fn parse_count(text: &str) -> Result<usize, String> {
     let count = text.parse().ok().filter(|count| *count <= MAX_KEYS);
     count.ok_or_else(|| format!("expected a number, at most {MAX_KEYS}"))
+}
+
+/// Converts an error of the simulator or its line reader. Each comes from the command line or a file that it names.
+pub(crate) fn usage_error(error: InputError) -> Failure {
+    Failure::usage(&error, error.next())
 }
 
 /// Prints notes about input files to standard error.

@@ -5,13 +5,14 @@ use std::{
     io::ErrorKind,
 };
 
-use annulus_simulate::lines::MAX_STREAM_LINE_BYTES;
 use clap::Args;
 
 use crate::exit::{Failure, Result};
 
 /// The most input that an error quotes.
 const QUOTED_BYTES: usize = 64;
+/// The longest key that `--stdin` accepts.
+const MAX_STDIN_KEY_BYTES: usize = 1 << 20;
 
 /// The arguments that specify one key.
 #[derive(Clone, Debug, Args)]
@@ -35,7 +36,7 @@ pub fn read(args: &KeyArgs) -> Result<Vec<u8>> {
     if !args.stdin {
         return from_argument(args.key.as_deref().unwrap_or_default(), args.hex);
     }
-    let key = read_stdin("key", MAX_STREAM_LINE_BYTES)?;
+    let key = read_stdin("key", MAX_STDIN_KEY_BYTES)?;
     if args.hex {
         // Most tools append a newline, which is not part of the hexadecimal.
         return decoded(key.trim_ascii(), None);

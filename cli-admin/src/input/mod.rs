@@ -16,12 +16,9 @@ use std::{
 };
 
 use annulus_ring::ClusterId;
-use annulus_simulate::InputError;
 use clap::{ArgMatches, Args, parser::ValueSource};
 
-use crate::{
-    exit::Failure, input::values::parse_timeout, logging::LogFormat, output::render::Output,
-};
+use crate::{input::values::parse_timeout, logging::LogFormat, output::render::Output};
 
 /// The servers to use if neither `--endpoints` nor `ANNULUS_ENDPOINTS` is set.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
@@ -81,12 +78,5 @@ impl Global {
         if !listed.is_empty() {
             self.endpoints = listed;
         }
-    }
-}
-
-impl From<InputError> for Failure {
-    fn from(error: InputError) -> Self {
-        // Every input error comes from the command line or a file that it names.
-        Self::usage(&error, error.next())
     }
 }

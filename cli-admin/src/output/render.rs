@@ -9,7 +9,7 @@ use std::{
     os::fd::AsFd,
 };
 
-pub use annulus_simulate::text::grouped;
+pub use annulus_util::grouped;
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
 use indicatif::ProgressStyle;

@@ -28,7 +28,7 @@ use crate::{
         Global,
         values::{parse_duration, parse_size_range, trimmed},
     },
-    key_list::Notes,
+    key_list::{Notes, usage_error},
     output::render::{self, Output},
 };
 
@@ -377,7 +377,7 @@ pub fn run(global: &Global, args: &SimulateArgs) -> Result {
     match &args.command {
         Some(SimulateCommand::GenerateTrace(args)) => generate(args),
         Some(SimulateCommand::Balance(args)) => {
-            let report = replay::replay(&args.options(), &Bar::default())?;
+            let report = replay::replay(&args.options(), &Bar::default()).map_err(usage_error)?;
             finish(global, &report, None)
         }
         None => simulate(global, &args.run),
@@ -386,19 +386,19 @@ pub fn run(global: &Global, args: &SimulateArgs) -> Result {
 
 fn simulate(global: &Global, args: &SimulateRun) -> Result {
     let mut file = match &args.config {
-        Some(path) => Options::read(path)?,
+        Some(path) => Options::read(path).map_err(usage_error)?,
         None => Options::default(),
     };
     // Leave an invalid size unchanged, so that `Options::plan` reports it.
     file.value_bytes = file
         .value_bytes
         .map(|text| parse_size_range(&text).unwrap_or(text));
-    let plan = args.options().or(file).plan()?;
+    let plan = args.options().or(file).plan().map_err(usage_error)?;
     let extras = Extras {
         sweep: !args.no_sweep,
         timing: !args.out.no_timing,
     };
-    let report = report::simulate(&plan, extras, &Bar::default())?;
+    let report = report::simulate(&plan, extras, &Bar::default()).map_err(usage_error)?;
     finish(global, &report, args.out.charts.as_deref())
 }
 
@@ -409,13 +409,14 @@ pub fn compare(global: &Global, args: &CompareArgs) -> Result {
     let rings = |usual: u32| args.rings.unwrap_or(usual);
     if args.claims {
         let keys = args.source.key_count.unwrap_or(500_000);
-        let report = claims::check(keys, rings(1_000), &Bar::default())?;
+        let report = claims::check(keys, rings(1_000), &Bar::default()).map_err(usage_error)?;
         return finish(global, &report, charts);
     }
-    let plan = args.options().plan()?;
+    let plan = args.options().plan().map_err(usage_error)?;
     if args.hashes {
         let (nodes, source) = (&plan.nodes, &plan.source);
-        let report = hashes::compare(nodes, source, rings(100), timing, &Bar::default())?;
+        let report = hashes::compare(nodes, source, rings(100), timing, &Bar::default())
+            .map_err(usage_error)?;
         return finish(global, &report, charts);
     }
     let config = compare::ComparisonConfig {
@@ -427,9 +428,9 @@ pub fn compare(global: &Global, args: &CompareArgs) -> Result {
         timing,
     };
     let report = if args.live {
-        compare::compare_live(&config, args.tokens, &Bar::default())?
+        compare::compare_live(&config, args.tokens, &Bar::default()).map_err(usage_error)?
     } else {
-        compare::compare(&config, &Bar::default())?
+        compare::compare(&config, &Bar::default()).map_err(usage_error)?
     };
     finish(global, &report, charts)
 }
@@ -439,14 +440,14 @@ fn generate(args: &TraceArgs) -> Result {
         key_count: Some(args.lines),
         ..args.keys.options()
     };
-    let Source::Synthetic(synthetic) = options.source()? else {
+    let Source::Synthetic(synthetic) = options.source().map_err(usage_error)? else {
         unreachable!("options without a file name synthetic keys")
     };
     let totals = match trace::generate(&synthetic, &args.out, &Bar::default()) {
         Err(InputError::File { source, .. }) if source.kind() == io::ErrorKind::BrokenPipe => {
             return Ok(());
         }
-        written => written?,
+        written => written.map_err(usage_error)?,
     };
     eprintln!(
         "wrote {}: {} keys, {}, {} requests",
@@ -470,7 +471,7 @@ fn finish(global: &Global, report: &impl Report, charts: Option<&Path>) -> Resul
     }
     render::write_all(&bytes)?;
     if let Some(directory) = charts {
-        let names = report.charts(directory)?;
+        let names = report.charts(directory).map_err(usage_error)?;
         if names.is_empty() {
             eprintln!("this report has no charts");
         }

@@ -5,6 +5,7 @@ mod checksum;
 pub mod clock;
 mod file;
 mod limited;
+mod number;
 #[cfg(target_os = "linux")]
 mod page_cache;
 mod suggest;
@@ -14,5 +15,6 @@ pub use backoff::Backoff;
 pub use checksum::{fails_checksum, with_checksum};
 pub use file::{drop_unwritten, sync_directory, write_atomically};
 pub use limited::{read_file_limited, read_limited};
+pub use number::grouped;
 pub use suggest::nearest_key;
 pub use text::{decode_text, read_toml_text, toml_text};
