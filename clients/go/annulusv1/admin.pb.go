@@ -4871,7 +4871,7 @@ type DecodedSnapshot struct {
 	// All members, sorted by node ID.
 	Members []*MemberSection        `protobuf:"bytes,17,rep,name=members,proto3" json:"members,omitempty"`
 	Slots   []*DecodedSnapshot_Slot `protobuf:"bytes,18,rep,name=slots,proto3" json:"slots,omitempty"`
-	// The `first_slot` of the next page; absent after the last. Ask for that page with this `epoch`.
+	// The `first_slot` of the next page; absent after the last or an empty one. Ask for that page with this `epoch`.
 	NextSlot      *uint32 `protobuf:"varint,19,opt,name=next_slot,json=nextSlot,proto3,oneof" json:"next_slot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -129,6 +129,7 @@ async fn the_pages_of_a_decoded_snapshot_match_its_verified_bytes() {
         next = page.next_slot;
     }
     assert_eq!(slots, whole.slots);
+    assert_eq!(get(&cluster, page(0, 0)).await.unwrap().next_slot, None);
     for (first, size) in [(256, 1), (u32::MAX, 1), (0, 16_385)] {
         let error = get(&cluster, page(first, size)).await.unwrap_err();
         assert_eq!(cause(&error).0, "BadField");

@@ -4291,7 +4291,7 @@ pub struct DecodedSnapshot {
     pub members: ::prost::alloc::vec::Vec<MemberSection>,
     #[prost(message, repeated, tag = "18")]
     pub slots: ::prost::alloc::vec::Vec<decoded_snapshot::Slot>,
-    /// The `first_slot` of the next page; absent after the last. Ask for that page with this `epoch`.
+    /// The `first_slot` of the next page; absent after the last or an empty one. Ask for that page with this `epoch`.
     #[prost(uint32, optional, tag = "19")]
     pub next_slot: ::core::option::Option<u32>,
 }

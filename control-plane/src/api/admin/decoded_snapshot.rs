@@ -152,7 +152,7 @@ fn decode(
         slot_count,
         step: step.unwrap_or_default().to_owned(),
         members,
-        next_slot: (page.end < slot_count).then_some(page.end),
+        next_slot: (!page.is_empty() && page.end < slot_count).then_some(page.end),
         slots: slots(&snapshot, &targets, page),
     })
 }
