@@ -22,10 +22,12 @@ const SOURCES: &[&str] = &[
     "control-plane/src/api/agent/handshake.rs",
     "control-plane/src/api/json/browsers.rs",
     "control-plane/src/api/json/error.rs",
+    "control-plane/src/api/json/mod.rs",
     "control-plane/src/raft/reconfigure.rs",
     "crates/security/src/caller.rs",
     "crates/security/src/gate/authorize.rs",
     "crates/security/src/gate/request.rs",
+    "crates/security/src/gate/upload.rs",
 ];
 
 /// The reasons that have no `ApiError` variant of the same name to take a code and a meaning from.

@@ -14,7 +14,7 @@ use futures::{StreamExt as _, stream};
 use http_body_util::BodyExt as _;
 use prost::Message as _;
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
+use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 use tonic::{Status, body::Body, transport::Channel};
 use tower::ServiceExt as _;
 
@@ -183,14 +183,23 @@ async fn bad_json_is_refused_by_name_and_changes_nothing() {
     for (body, named) in [
         (r#"{"ring": "r", "slot_bitz": 4}"#, "'slot_bitz'"),
         (r#"{"ring": "r", "warm_up": {"typo": 4}}"#, "'typo'"),
+        (
+            r#"{"ring": "r", "warm_up": {"typo": 4}}"#,
+            "WarmUp has the fields",
+        ),
+        (
+            r#"{"ring": "r", "rf": 1, "slot_bits": 4, "slotBits": 5}"#,
+            "'slotBits' is set twice",
+        ),
+        ("{\0}\0", "UTF-8"),
         (r#"{"ring": "r", "slot_bits": "four"}"#, "slot_bits: "),
         (r#"{"ring": "r", "rf": -1}"#, "rf: "),
         (r#"{"ring": "r", "request_id": "?"}"#, "request_id: "),
         (r#"{"ring": "r", "external": "yes"}"#, "external: "),
         (r#"{"ring": "r""#, "line 1 column 12"),
         (r#"{"ring": "r"} {"ring": "s"}"#, "trailing characters"),
-        (r#"[{"ring": "r"}]"#, "expected a map"),
-        ("", "not one JSON object"),
+        (r#"[{"ring": "r"}]"#, "expected an object"),
+        ("", "not one valid JSON object"),
     ] {
         let reply = send(&servers[0], &post(CREATE, &[], body.as_bytes())).await;
         assert_eq!((reply.status, reply.reason()), (400, "BadField"), "{body}");
@@ -316,6 +325,7 @@ async fn plaintext_requests_are_bounded_in_size_and_time() {
          transfer-encoding: chunked\r\n\r\n3e9\r\n{}\r\n",
         " ".repeat(1_001)
     );
+    let broken_chunk = chunked.replace("3e9", "size");
     let cases = [
         (
             post(CREATE, &["content-length: 1001"], b""),
@@ -328,6 +338,7 @@ async fn plaintext_requests_are_bounded_in_size_and_time() {
             504,
             "RequestTimeout",
         ),
+        (broken_chunk.into_bytes(), 400, "BadField"),
         // Each of these ends only if the server closes the connection.
         (Vec::new(), 0, ""),
         (b"PRI * HTTP/2".to_vec(), 0, ""),
@@ -368,6 +379,23 @@ async fn plaintext_requests_are_bounded_in_size_and_time() {
     assert_eq!(list().await.into_inner().rings, []);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_can_finish_a_refused_request_and_keep_its_connection() {
+    let (servers, _dir) = cluster(1, |_| {}).await;
+    let mut socket = TcpStream::connect(servers[0].local_addr()).await.unwrap();
+    // These exceed both the request limit and the sockets' buffers.
+    let large = vec![b' '; 16 << 20];
+    for path in [CREATE, "/typo"] {
+        let request = post(path, &["connection: keep-alive"], &large);
+        socket.write_all(&request).await.unwrap();
+    }
+    let first = exchange(socket, &post(CREATE, &[], br#"{"ring": "r"}"#)).await;
+    assert_eq!(first.status, 429);
+    call(&servers[0], "Admin/GetRing", json!({"ring": "r"}))
+        .await
+        .ok();
+}
+
 #[tokio::test]
 async fn a_json_call_ends_at_its_deadline() {
     let (servers, _dir) = cluster(1, |_| {}).await;
@@ -383,6 +411,7 @@ async fn a_json_call_ends_at_its_deadline() {
         (reply.status, &reply.body["code"]),
         (504, &json!("deadline_exceeded"))
     );
+    assert_eq!(reply.reason(), "UnknownOutcome");
     assert_eq!(wait(&["connect-timeout-ms: 5s"]).await.reason(), "BadField");
 }
 
@@ -406,7 +435,7 @@ async fn json_is_read_only_after_its_caller_is_authorized() {
     for (body, status) in [
         (r#"{"ring": "r"}"#, 200),
         (r#"{"r\u0069ng": "\u006fther"}"#, 403),
-        (r#"{"ring": "r", "ring": "other"}"#, 403),
+        (r#"{"ring": "r", "ring": "other"}"#, 400),
     ] {
         assert_eq!(
             call_http2(&limited, "Admin/GetRing", body, true)

@@ -7,8 +7,8 @@ use std::{collections::HashMap, net::IpAddr};
 
 use annulus_proto::grpc;
 use annulus_security::Gate;
-use axum::extract::Request;
 use http::{
+    Request,
     header::{HOST, ORIGIN},
     uri::Authority,
 };
@@ -47,7 +47,7 @@ impl Guard {
         Self { gate, plaintext }
     }
 
-    pub(super) fn check(&self, request: &Request) -> Result<(), Status> {
+    pub(super) fn check<B>(&self, request: &Request<B>) -> Result<(), Status> {
         if request.headers().contains_key(ORIGIN) {
             return Err(deny(
                 "web pages may not call this API; send no Origin header",
@@ -67,7 +67,7 @@ impl Guard {
     }
 }
 
-fn check_host(request: &Request, advertised: Option<&str>) -> Result<(), Status> {
+fn check_host<B>(request: &Request<B>, advertised: Option<&str>) -> Result<(), Status> {
     // HTTP/2 has the host in the URI.
     let authority = request.uri().authority().map(Authority::as_str);
     let found = authority.or_else(|| super::text(request.headers(), HOST.as_str()));
@@ -105,8 +105,6 @@ fn deny(message: &str) -> Status {
 mod tests {
     use std::num::NonZeroU64;
 
-    use axum::body::Body;
-
     use super::*;
 
     fn admits(listen: &str, insecure_json: bool, host: &str) -> bool {
@@ -116,10 +114,7 @@ mod tests {
             insecure_json,
             ..Config::new(NonZeroU64::MIN, listen.parse().unwrap(), "data")
         };
-        let request = Request::post("/")
-            .header(HOST, host)
-            .body(Body::empty())
-            .unwrap();
+        let request = Request::post("/").header(HOST, host).body(()).unwrap();
         Guard::new(&config, Gate::default()).check(&request).is_ok()
     }
 

@@ -11,7 +11,7 @@ use prost_reflect::{
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use super::error::bad_field;
+use super::{error::bad_field, parse::parse};
 use crate::{api::status::ApiError, raft};
 
 const SERVICES: [&str; 3] = [
@@ -23,8 +23,6 @@ const SERVICES: [&str; 3] = [
 const PREFIX_BYTES: usize = 5;
 /// Smaller messages are translated in place, so that a mover's calls never wait behind a large status.
 const LARGE_MESSAGE_BYTES: usize = 16 << 10;
-/// Some Windows editors start a UTF-8 file with this.
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 static BY_PATH: LazyLock<HashMap<String, MethodDescriptor>> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(grpc::DESCRIPTORS).expect("valid descriptors");
@@ -57,38 +55,13 @@ pub(super) async fn from_json(
     json: Vec<u8>,
 ) -> Result<Bytes, Status> {
     translate(json.len(), move || {
-        let json = json.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&json);
-        let message = parse(&descriptor, json)?.encode_to_vec();
+        let message = parse(&descriptor, &json)
+            .map_err(|problem| bad_field(&problem))?
+            .encode_to_vec();
         let length = u32::try_from(message.len()).map_err(|error| bad_field(&error.to_string()))?;
         Ok([&[0][..], &length.to_be_bytes(), &message].concat().into())
     })
     .await
-}
-
-fn parse(descriptor: &MessageDescriptor, json: &[u8]) -> Result<DynamicMessage, Status> {
-    let malformed = |error| bad_field(&format!("the request is not one JSON object: {error}"));
-    let mut text = serde_json::Deserializer::from_slice(json);
-    let mut track = serde_path_to_error::Track::new();
-    let tracked = serde_path_to_error::Deserializer::new(&mut text, &mut track);
-    match DynamicMessage::deserialize(descriptor.clone(), tracked) {
-        Ok(message) => text.end().map(|()| message).map_err(malformed),
-        Err(error) if error.is_data() => {
-            let path = track.path();
-            let location = match path.iter().next() {
-                Some(_) => format!("{path}: "),
-                None => String::new(),
-            };
-            let fields: Vec<_> = descriptor
-                .fields()
-                .map(|field| field.name().to_owned())
-                .collect();
-            let (name, fields) = (descriptor.name(), fields.join(", "));
-            Err(bad_field(&format!(
-                "{location}{error}; {name} has the fields [{fields}]"
-            )))
-        }
-        Err(error) => Err(malformed(error)),
-    }
 }
 
 /// Translates a gRPC response with its prefix. Fields with default values are written too, so that a script need not

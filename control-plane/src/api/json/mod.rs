@@ -3,11 +3,13 @@
 //! Each request becomes a gRPC request to the server's own routes, so it passes the same access checks and limits. Its
 //! JSON is read only when those routes ask for the message, which they do after they have authorized the caller.
 
+mod body;
 mod browsers;
 mod error;
 mod methods;
+mod parse;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use annulus_proto::grpc;
 use annulus_publish::Http;
@@ -17,14 +19,14 @@ use bytes::Bytes;
 use futures::stream;
 use http::{
     HeaderMap, HeaderValue, Method, StatusCode, Version,
-    header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS},
+    header::{CONNECTION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS},
 };
 use http_body_util::BodyExt as _;
 use prost_reflect::MethodDescriptor;
 use tonic::{Code, Status, service::Routes};
 use tower::ServiceExt as _;
 
-use self::{browsers::Guard, error::Error};
+use self::{body::SharedBody, browsers::Guard, error::Error};
 use crate::context::Context;
 
 const JSON: &str = "application/json";
@@ -49,12 +51,7 @@ pub(crate) fn service(grpc: Routes, context: &Context) -> Http {
     });
     let handler = move |request: Request| {
         let translator = Arc::clone(&translator);
-        async move {
-            translator
-                .serve(request)
-                .await
-                .unwrap_or_else(Error::into_response)
-        }
+        async move { translator.respond(request).await }
     };
     Http {
         routes: Router::new().fallback(handler).into(),
@@ -63,7 +60,22 @@ pub(crate) fn service(grpc: Routes, context: &Context) -> Http {
 }
 
 impl Translator {
-    async fn serve(&self, request: Request) -> Result<Response, Error> {
+    async fn respond(&self, request: Request) -> Response {
+        let (head, body) = request.into_parts();
+        let (is_http1, body) = (head.version < Version::HTTP_2, SharedBody::new(body));
+        let mut response = match self.serve(Request::from_parts(head, body.clone())).await {
+            Ok(response) => return response,
+            Err(error) => error.into_response(),
+        };
+        if !body.discard().await && is_http1 {
+            response
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
+    }
+
+    async fn serve(&self, request: Request<SharedBody>) -> Result<Response, Error> {
         self.guard.check(&request)?;
         let method = method_of(&request)?;
         let timeout = timeout_of(request.headers())?;
@@ -71,7 +83,13 @@ impl Translator {
         let message = match timeout {
             None => call.await?,
             Some(timeout) => tokio::time::timeout(timeout, call).await.map_err(|_| {
-                Status::deadline_exceeded(format!("no result within the deadline of {timeout:?}"))
+                let message = format!("no result within the deadline of {timeout:?}");
+                grpc::error(
+                    Code::DeadlineExceeded,
+                    "UnknownOutcome",
+                    &message,
+                    HashMap::new(),
+                )
             })??,
         };
         let json = methods::to_json(method.output(), message).await?;
@@ -80,7 +98,7 @@ impl Translator {
 
     fn to_grpc(
         &self,
-        request: Request,
+        request: Request<SharedBody>,
         method: &MethodDescriptor,
         timeout: Option<Duration>,
     ) -> Request {
@@ -103,7 +121,8 @@ impl Translator {
         head.extensions.insert(upload.clone());
         let message = async move {
             let translate = |json| methods::from_json(input, json);
-            upload.receive(body, &limits, translate).await
+            let mut body = body.lock().await;
+            upload.receive(&mut body, &limits, translate).await
         };
         Request::from_parts(head, Body::from_stream(stream::once(message)))
     }
@@ -124,7 +143,7 @@ impl Translator {
 }
 
 /// The method that a well-formed request calls.
-fn method_of(request: &Request) -> Result<MethodDescriptor, Error> {
+fn method_of(request: &Request<SharedBody>) -> Result<MethodDescriptor, Error> {
     let target = request
         .uri()
         .path_and_query()

@@ -33,16 +33,18 @@ impl Upload {
     /// the caller's quota until `translate` has finished with them.
     ///
     /// # Errors
-    /// `RequestTooLarge`, `RequestTimeout`, a broken connection, or the error of `translate`.
+    /// `RequestTooLarge`, `RequestTimeout`, `BadField` for a broken body, or the error of `translate`.
     pub async fn receive<T, F: Future<Output = Result<T, Status>>>(
         &self,
-        mut body: Body,
+        body: &mut Body,
         limits: &Limits,
         translate: impl FnOnce(Vec<u8>) -> F,
     ) -> Result<T, Status> {
         let Sender { caller, quota } = self.0.get().cloned().unwrap_or_default();
         let too_large =
             |message: String| caller.refuse(Code::ResourceExhausted, "RequestTooLarge", &message);
+        let unreadable =
+            |error: Status| caller.refuse(Code::InvalidArgument, "BadField", error.message());
         let limit = limits.request_bytes;
         let within_limit = |length: u64| {
             let length = u32::try_from(length).ok().filter(|&length| length <= limit);
@@ -54,7 +56,9 @@ impl Upload {
             let (mut bytes, mut charged) = (Vec::new(), 0);
             let mut permit: Option<OwnedSemaphorePermit> = None;
             loop {
-                read_up_to(&mut body, &mut bytes, charged as usize + 1).await?;
+                read_up_to(body, &mut bytes, charged as usize + 1)
+                    .await
+                    .map_err(unreadable)?;
                 let length = within_limit(bytes.len() as u64)?;
                 if length == charged {
                     return Ok((bytes, permit));
