@@ -94,6 +94,10 @@ async fn curl_and_jq_join_drain_restart_and_follow_a_ring() {
 
     let (succeeded, output) = run(&mut cluster, &url, setup, change).await;
     assert!(!succeeded && output.contains("AlreadyMember"), "{output}");
+    let pause = ["ring", "pause", "users", "--reason", "test"];
+    let _ = cluster.annulus(&pause).await.done();
+    let (succeeded, output) = run(&mut cluster, &url, setup, restart).await;
+    assert!(!succeeded && output.contains("resume the ring"), "{output}");
     cluster.assert_no_panics();
 }
 
