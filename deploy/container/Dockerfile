@@ -1,4 +1,5 @@
 # From the repository root: docker build -f deploy/container/Dockerfile -t annulus:0.6.0 .
+# To use a binary that you already have, add --build-context build=DIRECTORY, where DIRECTORY holds `annulus`.
 
 FROM docker.io/library/rust:1.95.0-slim-bookworm AS build
 # Use the image's toolchain as it is. rust-toolchain.toml would download the linters.
@@ -7,7 +8,7 @@ WORKDIR /src
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,target=/src/target,sharing=locked \
-    cargo build --release --locked && install --strip target/release/annulus /annulus
+    cargo build --release --locked -p annulus-cli && install --strip target/release/annulus /annulus
 
 FROM docker.io/library/debian:bookworm-slim
 LABEL org.opencontainers.image.title="Annulus" org.opencontainers.image.licenses="MIT OR Apache-2.0"
