@@ -91,6 +91,32 @@ rings: {}
 #      priorityClassName: ""
 #      podAnnotations: {}
 
+# The movers of external rings, by ring name. The example shows the defaults. Set `tables` for PostgreSQL, `exec` for
+# your own program, or neither for nodes that use annulus-shard. Movers share image, imagePullSecrets, log,
+# podSecurityContext, clusterDomain, listenAddress and podMonitor with the servers.
+movers: {}
+#  shards:
+#    # The text of the tables file, as from --set-file movers.shards.tables=tables.toml.
+#    tables: ""
+#    # Your program and its arguments, such as [python3, /opt/mover.py].
+#    exec: []
+#    # An image that adds your program to the Annulus image, with its tag. Empty selects the servers' image.
+#    image: ""
+#    # A Secret with the stores' credentials. Its keys become files in /etc/annulus/mover, beside the tables file.
+#    secretName: ""
+#    # A Secret with ca.crt, tls.crt and tls.key for the `operator` role, limited to this ring. Required with tls.secretName.
+#    tlsSecretName: ""
+#    replicas: 2
+#    # Test the stores' ports, so that an alert fires when a store dies; see docs/external/operate.md.
+#    probeStores: true
+#    # More flags of the mover, such as --throttle=50MB. Kubernetes kills a stopping mover after 35 s.
+#    extraArgs: []
+#    resources: {requests: {cpu: 250m, memory: 256Mi}}
+#    nodeSelector: {}
+#    tolerations: []
+#    priorityClassName: ""
+#    podAnnotations: {}
+
 tls:
   # A Secret with ca.crt, tls.crt and tls.key for the `server` role. Required unless `insecure` is true.
   secretName: ""
@@ -100,6 +126,7 @@ tls:
 insecure: false
 
 # Tables of the server's configuration file, such as `raft: {election_timeout_ms: 1000}`.
+# It also takes the key `insecure_json: true`, which lets servers without TLS answer JSON over HTTP.
 config: {}
 
 log:

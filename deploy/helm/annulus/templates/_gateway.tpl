@@ -54,16 +54,7 @@ spec:
       {{ $key }}: {{ toJson . }}
       {{- end }}
       {{- end }}
-      affinity:
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: {{ . }}
-                labelSelector:
-                  matchLabels: {{- toYaml $selector | nindent 20 }}
-            {{- end }}
+      affinity: {{- include "annulus.spread" $selector | nindent 8 }}
       containers:
         - name: gateway
           image: {{ include "annulus.image" $root | quote }}

@@ -11,7 +11,7 @@
 {{ required "set image.repository to where you pushed the image" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
-{{/* Selects servers, data nodes and gateways. */}}
+{{/* Selects servers, data nodes, gateways and movers. */}}
 {{- define "annulus.release" -}}
 app.kubernetes.io/name: annulus
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -47,6 +47,19 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- range $ordinal, $_ := .Values.serverIds -}}
 {{ if $ordinal }},{{ end }}{{ include "annulus.name" $ }}-{{ $ordinal }}.{{ include "annulus.domain" $ }}:7001
 {{- end -}}
+{{- end }}
+
+{{/* An affinity that prefers different zones and hosts. Takes the pods' labels. */}}
+{{- define "annulus.spread" -}}
+podAntiAffinity:
+  preferredDuringSchedulingIgnoredDuringExecution:
+    {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
+    - weight: 100
+      podAffinityTerm:
+        topologyKey: {{ . }}
+        labelSelector:
+          matchLabels: {{- toYaml $ | nindent 12 }}
+    {{- end }}
 {{- end }}
 
 {{/* An environment variable with a Secret's password. Takes a list of their names. */}}

@@ -14,8 +14,11 @@ data:
   {{ include "annulus.name" $ }}-{{ $ordinal }}.toml: |
     server_id = {{ int64 $id }}
     initial_cluster = {{ join "," $members | quote }}
+    {{- if dig "insecure_json" false ($.Values.config | default dict) }}
+    insecure_json = true
+    {{- end }}
     {{- /* toToml would write the numbers of a values file as floats. */}}
-    {{- range $table, $settings := $.Values.config }}
+    {{- range $table, $settings := omit ($.Values.config | default dict) "insecure_json" }}
     [{{ $table }}]
     {{- range $key, $value := $settings }}
     {{ $key }} = {{ int64 $value }}

@@ -317,3 +317,9 @@ spec:
 {{- end }}
 {{- end }}
 {{- end }}
+{{- range $name, $mover := .Values.movers }}
+{{- /* `{}` selects every default, and null removes the entry. */}}
+{{- if kindIs "map" $mover }}
+{{- include "annulus.mover" (list $ $name $mover $owners) }}
+{{- end }}
+{{- end }}
