@@ -5,6 +5,7 @@ import subprocess
 import unittest
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from kube import get, kubectl, start_control_plane
 from sandbox import BINARY, REPOSITORY, Network, Sandbox, run, spawn, until
@@ -18,6 +19,8 @@ RELEASE_COMMIT = "b0a26b8"
 
 
 class ReleaseTest(unittest.TestCase):
+    admin: Sandbox
+
     def setUp(self) -> None:
         self.network = Network(self)
         self.certs = self.network.directory / "certs"
@@ -26,6 +29,9 @@ class ReleaseTest(unittest.TestCase):
     def install(self, chart: Path = CHART, **values: object) -> str:
         command = "helm upgrade --install --reuse-values --values=- annulus"
         return run(*command.split(), chart, IMAGE, stdin=json.dumps(values))
+
+    def ask(self, command: str) -> Any:
+        return json.loads(self.admin.annulus(*command.split(), "--output=json"))
 
     def released_chart(self) -> Path:
         archive = self.network.directory / "released.tgz"
@@ -70,6 +76,15 @@ class ReleaseTest(unittest.TestCase):
         run(BINARY, "cert", "init", "--dir", self.certs)
         self.issue("server", "servers", f"--host=*.{DOMAIN}")
         self.create_secret("annulus-tls", "servers")
+
+    def create_node_secret(self, ring: str, *nodes: str) -> None:
+        """Creates the Secret RING-tls."""
+        files = [f"--from-file={self.certs}/ca.crt"]
+        for node in nodes:
+            host = f"--host={node}.annulus-{ring}.annulus.svc.cluster.local"
+            self.issue("node", node, host, f"--ring={ring}")
+            files += [f"--from-file={self.certs}/{node}.{e}" for e in ("crt", "key")]
+        kubectl(f"create secret generic {ring}-tls", *files)
 
     def user(self, role: str) -> Sandbox:
         """A host outside Kubernetes, with a certificate named after its role."""

@@ -22,6 +22,14 @@ def get(resource: str) -> Any:
     return json.loads(kubectl(f"get {resource} -o json"))
 
 
+def files_of(kind: str, name: str) -> dict[str, str]:
+    """The contents of a `secret` or `configMap`."""
+    data: dict[str, str] = get(f"{kind}/{name}")["data"]
+    if kind == "secret":
+        return {key: base64.b64decode(value).decode() for key, value in data.items()}
+    return data
+
+
 def start_control_plane(network: Network) -> None:
     """Points kubectl and Helm at the `annulus` namespace of a new cluster."""
     home, token = network.directory, secrets.token_hex()
@@ -88,6 +96,9 @@ class Pod(Sandbox):
         self.set_variables(self.container)
         self._mount_volumes()
         self.start_sidecars()
+        self.start_container()
+
+    def start_container(self) -> None:
         self.start(*map(self._expand, self.container["args"]))
         until(f"{self.name} to start", lambda: self.probe("startup"))
         self.report(ready=False)
@@ -103,8 +114,7 @@ class Pod(Sandbox):
             if field := source.get("fieldRef"):
                 value = fields[field["fieldPath"]]
             elif key := source.get("secretKeyRef"):
-                data = get(f"secret/{key['name']}")["data"]
-                value = base64.b64decode(data[key["key"]]).decode()
+                value = files_of("secret", key["name"])[key["key"]]
             else:
                 value = self._expand(variable.get("value", ""))
             self.env[variable["name"]] = value
@@ -158,10 +168,14 @@ class Pod(Sandbox):
         for mount in self.container["volumeMounts"]:
             volume = volumes[mount["name"]]
             if source := volume.get("secret"):
-                data = get(f"secret/{source['secretName']}")["data"]
-                files = {k: base64.b64decode(v).decode() for k, v in data.items()}
+                files = files_of("secret", source["secretName"])
             elif source := volume.get("configMap"):
-                files = get(f"configmap/{source['name']}")["data"]
+                files = files_of("configMap", source["name"])
+            elif source := volume.get("projected"):
+                files = {}
+                for part in source["sources"]:
+                    ((kind, reference),) = part.items()
+                    files |= files_of(kind, reference["name"])
             else:
                 self.test.assertTrue(
                     {"persistentVolumeClaim", "emptyDir"} & set(volume)

@@ -9,6 +9,7 @@ import json
 import os
 import re
 import shutil
+import socket
 import subprocess
 import tempfile
 import time
@@ -18,7 +19,7 @@ from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
 
-if os.getpid() != 1:
+if "pods" not in dict(socket.if_nameindex()).values():
     raise RuntimeError("start these tests with tests/deploy/run")
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -105,7 +106,7 @@ class Sandbox:
         for program in programs:
             source = shutil.which(program)
             assert source, f"{program} is not installed"
-            shutil.copy(source, self.path(f"/usr/bin/{program}"))
+            shutil.copy(source, self.path(f"/usr/bin/{Path(program).name}"))
             self._copy_libraries(source)
 
     def _copy_libraries(self, program: str | Path) -> None:
@@ -140,11 +141,16 @@ class Sandbox:
             *("chroot", f"--userspec={UID}:{GID}", str(self.root), *args),
         ]
 
-    def annulus(self, *args: str) -> str:
-        return run(*self.command(ENTRYPOINT, *args))
+    def execute(self, *command: str) -> str:
+        return run(*self.command(*command))
 
-    def start(self, *args: str, stdout: int | None = None) -> None:
-        self.process = spawn(self.test, *self.command(ENTRYPOINT, *args), stdout=stdout)
+    def annulus(self, *args: str) -> str:
+        return self.execute(ENTRYPOINT, *args)
+
+    def start(
+        self, *args: str, stdout: int | None = None, entrypoint: str = ENTRYPOINT
+    ) -> None:
+        self.process = spawn(self.test, *self.command(entrypoint, *args), stdout=stdout)
 
     def stop(self) -> None:
         self.process.terminate()

@@ -16,7 +16,6 @@ from sandbox import (
     Network,
     Sandbox,
     run,
-    spawn,
     until,
 )
 
@@ -28,6 +27,9 @@ def services(*options: str) -> Any:
 
 
 class Compose(unittest.TestCase):
+    # Runs the services that have the Annulus image.
+    host_type = Sandbox
+
     def setUp(self) -> None:
         self.services = services()
 
@@ -45,7 +47,7 @@ class Compose(unittest.TestCase):
 
     def test_three_servers_bootstrap_and_keep_their_data(self) -> None:
         network = Network(self)
-        servers = {name: Sandbox(network) for name in self.services}
+        servers = {name: self.host_type(network) for name in self.services}
         network.publish({name: server.ip for name, server in servers.items()})
 
         def check_health(name: str) -> bool:
@@ -83,14 +85,18 @@ class Compose(unittest.TestCase):
         self.assertEqual(list(self.services), ["server1", "server2", "server3"])
         self.services = services("--profile=redis")
         network = Network(self)
-        hosts = {name: Sandbox(network) for name in self.services}
+        hosts = {
+            name: (Sandbox if name.startswith("redis") else self.host_type)(network)
+            for name in self.services
+        }
         network.publish({name: host.ip for name, host in hosts.items()})
         needs = {name: s.get("depends_on", {}) for name, s in self.services.items()}
         order = list(TopologicalSorter(needs).static_order())
 
         def wait_healthy(name: str) -> None:
-            check = hosts[name].command(*self.services[name]["healthcheck"]["test"][1:])
-            until(f"{name} to be healthy", lambda: run(*check) is not None)
+            check = self.services[name]["healthcheck"]["test"][1:]
+            host = hosts[name]
+            until(f"{name} to be healthy", lambda: host.execute(*check) is not None)
 
         def start(name: str) -> None:
             for other, need in needs[name].items():
@@ -102,8 +108,8 @@ class Compose(unittest.TestCase):
             is_ours = service["image"].startswith("annulus:")
             entrypoint = service.get("entrypoint") or ([ENTRYPOINT] if is_ours else [])
             host.env = service.get("environment", {}) | {"ANNULUS_LOG": "error"}
-            command = host.command(*entrypoint, *service["command"])
-            host.process = spawn(self, *command, stdout=subprocess.DEVNULL)
+            program, *args = entrypoint + service["command"]
+            host.start(*args, stdout=subprocess.DEVNULL, entrypoint=program)
 
         for name, host in hosts.items():
             if name.startswith("redis"):

@@ -1,4 +1,6 @@
 import re
+import textwrap
+import tomllib
 import unittest
 
 from helm_release import CHART, DOMAIN, IMAGE, ROLL, ReleaseTest
@@ -13,6 +15,7 @@ class Values(unittest.TestCase):
         values = "--set=insecure=true,podMonitor.enabled=true,podMonitor.labels.a=b"
         values += ",rings.User_data.zones.1=2"
         values += ",rings.c.zones.a=1,rings.c.redis.passwordSecretName=p"
+        values += ",movers.s.tables=t,movers.E_1.exec={program}"
         run("helm", "lint", "--strict", CHART, IMAGE, values)
         self.assertIn("kind: PodMonitor", run("helm", "template", CHART, IMAGE, values))
 
@@ -30,6 +33,26 @@ class Values(unittest.TestCase):
         self.assertNotIn("--strict-scripts", run(*template))
         strict = run(*template, "--set=rings.r.gateway.strictScripts=true")
         self.assertIn("--strict-scripts", strict)
+
+    def test_json_without_tls_is_served_only_on_request(self) -> None:
+        template = ("helm", "template", CHART, IMAGE, "--set=insecure=true")
+        self.assertNotRegex(run(*template), "insecure.json")
+        values = (
+            "--set=serverIds={1},config.insecure_json=true,config.log.keep_entries=9"
+        )
+        rendered = run(*template, values, "--show-only=templates/configmap.yaml")
+        config = tomllib.loads(textwrap.dedent(rendered.partition(".toml: |")[2]))
+        self.assertIs(config["insecure_json"], True)
+        self.assertEqual(config["log"], {"keep_entries": 9})
+
+    def test_a_mover_needs_no_setting_and_null_removes_it(self) -> None:
+        template = ("helm", "template", CHART, IMAGE, "--set=insecure=true")
+        plain = run(*template, "--set-json=movers.s={}")
+        self.assertRegex(plain, r"args:\s+- mover\s+- --ring=s\s")
+        self.assertIn("--probe-stores", plain)
+        unprobed = run(*template, "--set=movers.s.probeStores=false")
+        self.assertNotIn("--probe-stores", unprobed)
+        self.assertNotIn("mover", run(*template, "--set=movers.s=null"))
 
     def test_bad_values_are_rejected_by_name(self) -> None:
         for value, message in {
@@ -55,6 +78,15 @@ class Values(unittest.TestCase):
             f"{REDIS},rings.r.redis.maxMemory=1Gi": "maxMemory",
             f"{REDIS},rings.r.tlsSecretName=s,tls.secretName=s": "gateway.tlsSecretName",
             f"{REDIS},rings.r-gateway.zones.a=1": "both need Service",
+            "movers.s.replicas=2,tls.secretName=s": "movers.s.tlsSecretName",
+            "movers.s.tlsSecretName=s": "tls.secretName",
+            "movers.s.tables=t,movers.s.exec={program}": "not both",
+            "movers.s.exec=program": "exec",
+            "movers.s.table=t": "table",
+            "movers.s.replicas=2,rings.s.zones.mover=1": "both need StatefulSet",
+            "movers.s.replicas=2,rings.s-mover.zones.a=1": "both need Service",
+            f"movers.{'a' * 40}.replicas=2": "52 characters",
+            "config.insecure_json=1": "insecure_json",
         }.items():
             with self.subTest(value), self.assertRaisesRegex(CommandFailed, message):
                 run("helm", "template", CHART, IMAGE, f"--set=insecure=true,{value}")

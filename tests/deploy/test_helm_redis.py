@@ -56,6 +56,8 @@ class RedisPod(Pod):
 
 
 class Redis(ReleaseTest):
+    pod_type = RedisPod
+
     def test_counters_survive_scaling_and_a_gateway_update(self) -> None:
         self.install_ring()
         self.count(1)
@@ -98,9 +100,6 @@ class Redis(ReleaseTest):
         # The servers reload their certificates.
         self.assertEqual(restarts("annulus-tls", "note", "renewed"), [])
 
-    def ask(self, command: str) -> Any:
-        return json.loads(self.admin.annulus(*command.split(), "--output=json"))
-
     def state(self, node: str) -> Any:
         self.kubelet.sync()
         nodes = self.ask("node list cache")["nodes"]
@@ -123,12 +122,7 @@ class Redis(ReleaseTest):
 
     def install_ring(self) -> None:
         self.create_server_secret()
-        files = [f"--from-file={self.certs}/ca.crt"]
-        for node in (*NODES, EXTRA):
-            host = f"--host={node}.annulus-cache.{SUFFIX}"
-            self.issue("node", node, host, "--ring=cache")
-            files += [f"--from-file={self.certs}/{node}.{e}" for e in ("crt", "key")]
-        kubectl("create secret generic cache-tls", *files)
+        self.create_node_secret("cache", *NODES, EXTRA)
         self.issue("client", "gateway", "--ring=cache")
         self.create_secret("gateway-tls", "gateway")
         self.issue("relay", "listener", f"--host={GATEWAY}.{SUFFIX}")
@@ -158,7 +152,7 @@ class Redis(ReleaseTest):
         self.admin = self.user("admin")
         self.admin.env.update(re.findall(r"(ANNULUS_ENDPOINTS)=(\S+)", notes))
         self.kubelet = Kubelet(self.network)
-        self.kubelet.pod_type = RedisPod
+        self.kubelet.pod_type = self.pod_type
 
         def server_is_up() -> bool:
             self.kubelet.sync()

@@ -6,7 +6,7 @@ import subprocess
 from typing import Any
 
 from helm_release import ReleaseTest
-from kube import Kubelet, get, kubectl
+from kube import Kubelet, get
 from sandbox import CommandFailed, until
 
 AWAY_SECONDS = float(os.environ["AWAY_SECONDS"])
@@ -21,21 +21,13 @@ class DataNodes(ReleaseTest):
         self.restart_under_load()
         self.scale_up_and_down()
 
-    def ask(self, command: str) -> Any:
-        return json.loads(self.admin.annulus(*command.split(), "--output=json"))
-
     def members(self) -> dict[str, Any]:
         nodes = self.ask("node list users")["nodes"]
         return {node["node"]: node for node in nodes if node["member"]}
 
     def install_ring(self) -> None:
         self.create_server_secret()
-        files = [f"--from-file={self.certs}/ca.crt"]
-        for node in (*NODES, EXTRA):
-            host = f"--host={node}.annulus-users.annulus.svc.cluster.local"
-            self.issue("node", node, host, "--ring=users")
-            files += [f"--from-file={self.certs}/{node}.{e}" for e in ("crt", "key")]
-        kubectl("create secret generic users-tls", *files)
+        self.create_node_secret("users", *NODES, EXTRA)
         self.issue("operator", "joiner", "--ring=users")
         self.create_secret("users-operator", "joiner")
         ring = {

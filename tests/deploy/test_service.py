@@ -7,7 +7,6 @@ import sys
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 from urllib.request import Request, urlopen
 
 from helm_release import ReleaseTest
@@ -73,9 +72,6 @@ class Service(ReleaseTest):
         self.assertEqual({key: self.send("GET", key) for key in counts}, counts)
         until("a healthy ring", lambda: self.admin.annulus("check", "--strict"))
         self.assertNotIn("hook_secret_missing", json.dumps(self.ask("check")))
-
-    def ask(self, command: str) -> Any:
-        return json.loads(self.admin.annulus(*command.split(), "--output=json"))
 
     def send(self, method: str, key: str) -> int:
         """Picks a ready pod, as the Kubernetes Service would."""
