@@ -40,7 +40,9 @@ pub fn of(area: Area, percent: u64, directory: &Path) -> Result<Vec<Step>> {
     let tests = || anyhow::Ok([python_tests(area)?, rust(0)?].into_iter().flatten());
     Ok(match area {
         Area::Postgres | Area::Services | Area::External => tests()?.collect(),
-        Area::Cluster => tests()?.chain([demo(), script("deploy", 20)]).collect(),
+        Area::Cluster => tests()?
+            .chain([demo(), script("deploy", 20), script("image", 20)])
+            .collect(),
         Area::Kv => tests()?.chain([judge(&histories)]).collect(),
         Area::Redis => {
             let checks = [
