@@ -261,7 +261,7 @@ impl Shared {
     /// Has the scrub begin a pass. Returns false if it does not run on this store.
     pub(crate) fn request_scrub(&self) -> bool {
         self.damage.is_scrub_requested.store(true, Relaxed);
-        !self.guard.is_cache() && !self.damage.lacks_digests.load(Relaxed)
+        self.guard.terms().verifies_copies() && !self.damage.lacks_digests.load(Relaxed)
     }
 
     /// The damaged replicas in which a scan may still find further losses.

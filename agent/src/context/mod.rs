@@ -269,7 +269,7 @@ impl Shared {
 
     /// On a cache ring, waits for a permit to store copied entries. Keep it until the store call has returned.
     pub(crate) async fn restore_permit(&self) -> Option<throttle::StreamPermit> {
-        match self.guard.terms().is_cache() {
+        match self.guard.terms().warms_up() {
             true => Some(self.throttles.restore_permit().await),
             false => None,
         }

@@ -87,7 +87,7 @@ impl Shared {
     pub(crate) fn offer(&self) -> Option<Arc<dyn Offer>> {
         self.marks.get().resume.oldest_view?;
         let newest = lock(&self.outage.newest).clone();
-        newest.filter(|view| !view.policy().exclusive)
+        newest.filter(|view| !view.policy().has_leases())
     }
 
     /// Lets the node act without a leader again, from a view that a leader has just sent.

@@ -89,7 +89,7 @@ async fn is_released(shared: &Shared) -> bool {
 
 /// Whether a cache node owns nothing and its store is down. It then cannot adopt the view that would release it.
 fn has_stopped_serving(shared: &Shared) -> bool {
-    shared.guard.terms().is_cache()
+    shared.guard.terms().may_lose_entries()
         && matches!(shared.store.inner().health(), Health::Down(_))
         && owned(shared) == 0
 }

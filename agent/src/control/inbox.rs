@@ -130,7 +130,7 @@ impl Inbox {
         let Some(view) = state.views.resume(&self.shared)? else {
             return Ok(false);
         };
-        state.is_open = !view.terms.is_cache();
+        state.is_open = view.terms.resumes_by_slot();
         state.pending_view = Some(view);
         self.deliver(&mut state);
         Ok(true)

@@ -90,7 +90,7 @@ pub(crate) async fn report_hit_rate(shared: Arc<Shared>) {
         let (Some(session), Some(Step::Copying)) = (view.session(), view.step()) else {
             continue;
         };
-        if !shared.guard.terms().is_cache() {
+        if !shared.guard.terms().warms_up() {
             continue;
         }
         let hits = shared.store.call(move |store| store.hit_permille(session));

@@ -202,7 +202,7 @@ impl Views {
             return Err(Unusable::Outdated);
         }
         let policy = view.terms;
-        if policy.exclusive || policy.safety_window.is_some() || !policy.serves_when_isolated {
+        if policy.has_leases() || policy.safety_window.is_some() || !policy.serves_when_isolated {
             return Err(Unusable::NeedsLeader);
         }
         if has_moved(shared, view) {
@@ -260,7 +260,7 @@ impl Views {
 /// its service, and its agent may listen on any free port.
 fn has_moved(shared: &Shared, view: &View) -> bool {
     let node = &shared.config.node_id;
-    let service = (shared.store.inner().service()).filter(|_| view.terms.is_cache());
+    let service = (shared.store.inner().service()).filter(|_| view.terms.routes_to_services());
     let member = view.lookup.snapshot().member(node);
     member.is_some_and(|member| match &service {
         Some(service) => view.lookup.service(node) != Some(service),

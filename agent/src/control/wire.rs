@@ -71,7 +71,7 @@ impl View {
             snapshot: self.lookup.snapshot(),
             reigns: &self.reigns,
             begun_empty: &self.begun_empty,
-            is_cache: self.terms.is_cache(),
+            is_cache: self.terms.may_lose_entries(),
             retained: &self.retained,
         }
     }

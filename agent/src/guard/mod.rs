@@ -243,13 +243,13 @@ impl EpochGuard {
     /// Whether the ring is a cache ring. False until the first view arrives.
     #[must_use]
     pub fn is_cache(&self) -> bool {
-        self.terms().is_cache()
+        self.terms().may_lose_entries()
     }
 
     /// Whether the ring is exclusive. False until the first view arrives.
     #[must_use]
     pub fn is_exclusive(&self) -> bool {
-        self.terms().exclusive
+        self.terms().has_leases()
     }
 
     /// Whether incoming replicas are filled before the switch. False only in a cache ring without a
@@ -402,7 +402,7 @@ impl EpochGuard {
         if trust.is_old(view, slot) {
             return Err(Verdict::No(refusal()));
         }
-        if trust.is_unproven(view, slot) && !self.is_cache() {
+        if trust.is_unproven(view, slot) && !self.terms().may_lose_entries() {
             return Err(Verdict::Later(refusal()));
         }
         if trust.must_inherit(view, slot) {
@@ -559,7 +559,7 @@ impl EpochGuard {
         stamp: Stamp,
         intent: Intent,
     ) -> Result<(), Verdict> {
-        if view.serves_newer(stamp) && !self.is_cache() {
+        if view.serves_newer(stamp) && self.terms().fences_failovers() {
             let verdict = view.judge(place, view.stamp(), intent);
             // While the client's epoch can still arrive, it gives a better answer than a rejection.
             let is_served = verdict.is_ok() && view.owns(place.slot);
@@ -722,7 +722,7 @@ impl EpochGuard {
 
     /// Whether replicas fetch the writes that they have missed.
     pub(crate) fn repairs_replicas(&self) -> bool {
-        !self.is_cache() || self.trust().repairs_cache
+        self.terms().writes_to_quorum() || self.trust().repairs_cache
     }
 
     /// Waits up to [`BEHIND_WAIT`] for the epoch of a peer's request.

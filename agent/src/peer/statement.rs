@@ -58,7 +58,7 @@ async fn vouch(shared: &Arc<Shared>, offer: &dyn Offer, caller: &SourceStamp, ma
     {
         return false;
     }
-    if offer.policy().is_cache() {
+    if !offer.policy().fences_failovers() {
         // No cache is fenced on an operator's word, so there is nothing to remember.
         return !shared.has_leader();
     }

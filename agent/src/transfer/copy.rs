@@ -159,7 +159,7 @@ impl IncomingReplica {
                 Ok(Next::Paused)
             } else if !self.complete && self.shared.space.check(Margin::Reserve).is_err() {
                 Ok(Next::NoSpace)
-            } else if terms.is_cache() {
+            } else if terms.warms_up() {
                 // A cache only warms up, during the copying step, and is never verified.
                 if self.complete || !terms.copies || step > Step::Copying {
                     Ok(Next::Wait)
@@ -214,7 +214,7 @@ impl IncomingReplica {
 
     /// Copies the whole slot. A failure may start a new attempt, but a pause keeps the progress.
     async fn pull(&mut self) -> Result<Next, FetchError> {
-        if self.term.is_none() && !self.shared.guard.terms().is_cache() {
+        if self.term.is_none() && self.shared.guard.terms().verifies_copies() {
             let (slot, session) = (self.slot, self.session);
             let saved = self
                 .shared
@@ -270,7 +270,7 @@ impl IncomingReplica {
     /// Fills the replica from the cheapest source: the store's own warm-up, a retained replica, an
     /// interrupted copy, or a full copy from the owner. May be canceled at any await.
     async fn copy_whole(&mut self) -> Result<Position, FetchError> {
-        let compares = !self.shared.guard.terms().is_cache();
+        let compares = self.shared.guard.terms().verifies_copies();
         let (slot, session, attempt) = (self.slot, self.session, self.attempt);
         if !compares && let Some(warm) = self.shared.store.inner().warm_up(session, slot) {
             warm.await;

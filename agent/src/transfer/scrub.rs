@@ -108,7 +108,7 @@ impl Scrub {
     fn may_scan(&self, held: &NumberingGuard) -> bool {
         let (shared, view) = (&self.shared, self.shared.guard.view());
         let is_ending = shared.stop.is_cancelled() || held.over.is_cancelled() || view.converting;
-        view.own.is_some() && !shared.guard.is_cache() && !is_ending
+        view.own.is_some() && shared.guard.terms().verifies_copies() && !is_ending
     }
 
     async fn watch_for_damage(&self) {

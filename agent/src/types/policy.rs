@@ -1,4 +1,5 @@
-//! The ring settings that a node needs beyond those in the snapshot.
+//! The ring settings that a node needs beyond those in the snapshot. Only this file reads the ring's kind; other code
+//! asks for the behavior that it means.
 
 use std::time::Duration;
 
@@ -38,8 +39,56 @@ impl Default for RingPolicy {
 }
 
 impl RingPolicy {
-    pub(crate) fn is_cache(self) -> bool {
+    /// Whether a missing or old replica costs only cache misses, so that the node may empty it and keep serving.
+    pub(crate) fn may_lose_entries(self) -> bool {
         self.kind == RingKind::Cache
+    }
+
+    /// Whether a write needs a quorum, and the other replicas fetch it later. Otherwise a replica that has missed
+    /// writes is purged, unless its store can be repaired.
+    pub(crate) fn writes_to_quorum(self) -> bool {
+        self.kind == RingKind::Durable
+    }
+
+    /// Whether a slot fails over only after a quorum of its replicas has fenced the old owner.
+    pub(crate) fn fences_failovers(self) -> bool {
+        self.kind == RingKind::Durable
+    }
+
+    /// Whether replicas are compared by position and digest, both in a move and in the scrub.
+    pub(crate) fn verifies_copies(self) -> bool {
+        self.kind == RingKind::Durable
+    }
+
+    /// Whether incoming replicas are filled only for a limited time, without a tail or a comparison.
+    pub(crate) fn warms_up(self) -> bool {
+        self.kind == RingKind::Cache
+    }
+
+    /// Whether a new hash copies the data to its new slots. Otherwise the node restarts empty.
+    pub(crate) fn rehashes_by_copying(self) -> bool {
+        self.kind == RingKind::Durable
+    }
+
+    /// Whether a node that restarts without a leader adopts its saved view at once, and resumes each slot when that
+    /// slot's replicas agree. Otherwise it adopts the view only when it may resume all of its slots.
+    pub(crate) fn resumes_by_slot(self) -> bool {
+        self.kind == RingKind::Durable
+    }
+
+    /// Whether clients reach a member at the address of its service, if it has one.
+    pub(crate) fn routes_to_services(self) -> bool {
+        self.kind == RingKind::Cache
+    }
+
+    /// Whether the node serves only under a lease, which needs a leader.
+    pub(crate) fn has_leases(self) -> bool {
+        self.exclusive
+    }
+
+    /// Whether the service takes and releases slots as its assignment says, so that the agent keeps no replicas.
+    pub(crate) fn service_holds_slots(self) -> bool {
+        self.exclusive
     }
 
     /// Parses a view's policy. An unknown ring kind is an error, because serving it could be wrong.

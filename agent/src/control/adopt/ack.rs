@@ -27,7 +27,7 @@ impl Adopter {
             return Ok(());
         }
         let behind = match self.new_terms.take() {
-            _ if view.terms.exclusive => 0,
+            _ if view.terms.service_holds_slots() => 0,
             Some(slots) => {
                 let lacking = self.lacking_base(&view, Vec::from_iter(slots)).await?;
                 self.shared.board.behind_count().max(lacking.len() as u32)
@@ -101,7 +101,7 @@ impl Adopter {
         let (Some(own), Some(transition)) = (own, &snapshot.transition) else {
             return Ok(());
         };
-        if transition.step != Step::Joint || view.terms.is_cache() {
+        if transition.step != Step::Joint || !view.terms.verifies_copies() {
             return Ok(());
         }
         let quorums = snapshot.quorums();

@@ -15,7 +15,8 @@ impl Adopter {
     /// Publishes the assignment if it has changed.
     pub(super) fn assign(&mut self) {
         let current = self.current.as_ref().filter(|_| !self.is_refused);
-        let Some(current) = current.filter(|current| current.view.terms.exclusive) else {
+        let Some(current) = current.filter(|current| current.view.terms.service_holds_slots())
+        else {
             let assignment = &self.shared.assignment;
             assignment.send_if_modified(|known| known.take().is_some());
             return;

@@ -74,7 +74,7 @@ impl Adopter {
             let switch = move |store: &dyn RangeStore| cut_over(store, cutover, stopped);
             self.shared.store.call_alone(switch).await?;
         }
-        if from.hash != to.hash && view.terms.is_cache() {
+        if from.hash != to.hash && !view.terms.rehashes_by_copying() {
             self.shared.store.call_alone(drop_all).await?;
         } else if from.slot_bits > to.slot_bits {
             return Err(StepError::Merged {

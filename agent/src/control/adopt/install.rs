@@ -78,7 +78,8 @@ impl Adopter {
             });
         }
         self.shared.guard.set_terms(view.terms);
-        let repairs = view.terms.is_cache() && self.shared.store.inner().can_repair_cache();
+        let repairs =
+            !view.terms.writes_to_quorum() && self.shared.store.inner().can_repair_cache();
         if repairs != self.shared.guard.trust().repairs_cache {
             (self.shared.guard).change_trust(|trust| trust.repairs_cache = repairs);
         }
@@ -118,7 +119,7 @@ impl Adopter {
         }
         let mut unheld = BTreeSet::new();
         // The service of an exclusive ring tracks its own slots.
-        if !view.terms.exclusive
+        if !view.terms.service_holds_slots()
             && !self.prepare_owners(view, own).await?
             && let Some(own) = own
         {

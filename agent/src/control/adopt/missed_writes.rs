@@ -29,7 +29,7 @@ impl Adopter {
         view: &View,
         own: Handle,
     ) -> Result<(), StepError> {
-        if !view.terms.is_cache() || !self.shared.store.inner().needs_purges() {
+        if view.terms.writes_to_quorum() || !self.shared.store.inner().needs_purges() {
             return Ok(());
         }
         let known = self.shared.identity.get();

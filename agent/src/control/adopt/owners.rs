@@ -60,7 +60,8 @@ impl Adopter {
         else {
             return Ok(false);
         };
-        let settled = current.own == Some(own) && self.unheld.is_empty() && !view.terms.is_cache();
+        let settled =
+            current.own == Some(own) && self.unheld.is_empty() && view.terms.fences_failovers();
         let Some(slots) = settled
             .then(|| new_terms(&current.view, view, own))
             .flatten()

@@ -29,7 +29,7 @@ impl Adopter {
         let (shared, next) = (self.shared.clone(), self.node_view(view, Some(own)));
         if distrust_old_store(&shared, &next).await? {
             simulated::blocking(move || shared.marks.advance()).await??;
-            if view.terms.is_cache() {
+            if view.terms.may_lose_entries() {
                 held = self.held().await?;
             }
         }
@@ -120,7 +120,10 @@ impl Adopter {
     /// keeps its entries elsewhere, and reports their loss itself.
     fn report_empty_cache(&self, view: &View, slots: usize) {
         let is_starting = self.current.is_none() && !self.renamed;
-        if view.terms.is_cache() && is_starting && self.shared.store.inner().service().is_none() {
+        if view.terms.may_lose_entries()
+            && is_starting
+            && self.shared.store.inner().service().is_none()
+        {
             let message = format!(
                 "{slots} slot(s) lost their entries, because the node started with an empty store"
             );

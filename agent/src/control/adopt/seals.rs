@@ -94,7 +94,7 @@ impl Adopter {
         self.work
             .keep_batches(|id| directive.batches.contains_key(id));
         self.shared.board.keep_batches(is_open);
-        if view.terms.exclusive {
+        if view.terms.service_holds_slots() {
             // The service does the rest, as its assignment says.
             return Ok(());
         }

@@ -107,7 +107,8 @@ impl<'a> Resumer<'a> {
         let view = self.shared.guard.view();
         let Some(before) = &trust.resumed else {
             self.is_waiting = view.lookup.is_none();
-            if self.is_waiting && offer.policy().is_cache() && self.cache_may_resume(offer) {
+            if self.is_waiting && !offer.policy().resumes_by_slot() && self.cache_may_resume(offer)
+            {
                 self.inbox.open();
             }
             return;
@@ -157,18 +158,18 @@ impl<'a> Resumer<'a> {
     ) -> BTreeSet<Slot> {
         // Checked after `before` was read, so that a rejection cannot go unnoticed.
         let is_forbidden = self.shared.offer().is_none();
-        self.excluded = match offer.policy().is_cache() {
+        self.excluded = match offer.policy().resumes_by_slot() {
             _ if is_forbidden => Some("the control plane rejected it".to_owned()),
             // A cache adopts its view only when it may resume.
-            true => None,
-            false => {
+            false => None,
+            true => {
                 (view.may_resume(&self.shared.config.endpoint).err()).map(|why| why.to_string())
             }
         };
         if self.excluded.is_some() {
             return BTreeSet::new();
         }
-        if offer.policy().is_cache() {
+        if !offer.policy().resumes_by_slot() {
             return slots.clone();
         }
         let (mut resumed, mut waiting): (BTreeSet<Slot>, BTreeSet<Slot>) =

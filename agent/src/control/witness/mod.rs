@@ -66,7 +66,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
 
 /// Waits until this node is a member of a durable ring.
 async fn membership(shared: &Shared) -> Arc<NodeView> {
-    membership_if(shared, |guard| !guard.is_cache()).await
+    membership_if(shared, |guard| !guard.terms().may_lose_entries()).await
 }
 
 /// Waits until this node is a member of a ring for which `applies` holds.

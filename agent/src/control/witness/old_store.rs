@@ -61,7 +61,7 @@ pub(crate) async fn distrust_old_store(
     let Some((slot, position)) = shared.store.call(find).await? else {
         return Ok(false);
     };
-    if shared.guard.is_cache() {
+    if shared.guard.terms().may_lose_entries() {
         clear_cache(shared, slot).await?;
         return Ok(true);
     }

@@ -115,7 +115,7 @@ pub(super) async fn accept_if_asked(shared: &Arc<Shared>) {
 /// it is the last one, because the others would drop their records to match it.
 pub(crate) async fn accept_old_data(shared: &Arc<Shared>) -> Result<bool, String> {
     let (view, trust) = (&shared.guard.view(), shared.guard.trust());
-    if shared.guard.is_cache() {
+    if shared.guard.terms().may_lose_entries() {
         return Ok(false);
     }
     if view.own.is_none() || awaits_verdict(shared) {
