@@ -112,7 +112,7 @@ impl Agent {
 
     /// Like [`Self::start`], at the given server.
     pub fn start_at(endpoint: String, hello: v1::Hello) -> Self {
-        let work = Work::new(&hello.node_id);
+        let work = Work::new(&hello);
         Self::start_with(&[endpoint], hello, work)
     }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::agent::Reporter;
 
-/// The only ring of these tests.
+/// The ring of most tests.
 pub fn ring() -> RingName {
     RingName::new("r").expect("a name")
 }
@@ -28,8 +28,9 @@ pub fn expect(ring: &RingName) -> Expect<'_> {
 }
 
 /// The state of one stub node.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Work {
+    ring: RingName,
     node: String,
     view: Option<(Snapshot, Vec<u64>)>,
     /// The last view, with any delta expanded.
@@ -43,7 +44,7 @@ impl Reporter for Work {
     fn adopt(&mut self, view: &mut v1::View) -> u64 {
         *view = self.whole(std::mem::take(view));
         let bytes = view.snapshot.as_ref().expect("a view has a snapshot");
-        let now = verify_and_decode(bytes, expect(&ring())).expect("a whole snapshot");
+        let now = verify_and_decode(bytes, expect(&self.ring)).expect("a whole snapshot");
         let epoch = now.epoch.0;
         if let Some((before, _)) = self.view.take() {
             assert!(
@@ -74,10 +75,15 @@ impl Reporter for Work {
 }
 
 impl Work {
-    pub fn new(node: &str) -> Self {
+    pub fn new(hello: &v1::Hello) -> Self {
         Self {
-            node: node.to_owned(),
-            ..Self::default()
+            // The server refuses a handshake with an invalid name, so that node never gets a view.
+            ring: RingName::new(&hello.ring).unwrap_or_else(|_| ring()),
+            node: hello.node_id.clone(),
+            view: None,
+            whole: None,
+            directive: v1::Directive::default(),
+            retained: BTreeMap::new(),
         }
     }
 
@@ -86,12 +92,12 @@ impl Work {
         if let Some(delta) = view.delta.take() {
             let before = self.whole.take().expect("one came before");
             let bytes = before.snapshot.expect("it was whole");
-            let snapshot = verify_and_decode(&bytes, expect(&ring())).expect("it was read");
+            let snapshot = verify_and_decode(&bytes, expect(&self.ring)).expect("it was read");
             let base = Held {
                 bytes: &bytes,
                 snapshot: &snapshot,
             };
-            let led = delta::apply(base, &delta, expect(&ring())).expect("it leads on");
+            let led = delta::apply(base, &delta, expect(&self.ring)).expect("it leads on");
             view.snapshot = Some(led.0);
             let changed = std::mem::take(&mut view.changed);
             for (table, old) in [
