@@ -35,9 +35,10 @@ impl End {
     }
 
     pub(super) fn recovering(ring: RingName, reason: String, ack: v1::RecoveryAck) -> Self {
+        let error = ApiError::Recovering { ring, reason };
         Self::Refused(v1::LinkRefused {
-            name: "Recovering".to_owned(),
-            message: ApiError::Recovering { ring, reason }.to_string(),
+            name: error.name(),
+            message: error.to_string(),
             r#final: false,
             recovery: Some(ack),
             replaced: false,
