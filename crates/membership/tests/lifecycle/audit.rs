@@ -1,12 +1,13 @@
 //! The audit trail and revocations.
 
 use annulus_membership::{
-    Command, Entry, Outcome, RequestId, RingCommand, RingConfig, State,
+    Command, Entry, Outcome, Rejection, RequestId, RingCommand, RingConfig, State,
     access::MAX_REVOKED,
     audit::{Action, MAX_REJECTED_RECORDS, MAX_RING_RECORDS, Verdict},
 };
 use annulus_ring::{ClusterId, Epoch, FeatureLevel, RingName};
 
+use crate::assert_rejected;
 use crate::support::NEWEST;
 
 fn cluster(level: u32) -> State {
@@ -17,16 +18,15 @@ fn cluster(level: u32) -> State {
     }
 }
 
-/// Returns "ok" or the rejection's name.
-fn apply(state: &mut State, id: Option<u128>, command: Command) -> String {
+fn apply(state: &mut State, id: Option<u128>, command: Command) -> Result<(), Rejection> {
     let entry = Entry {
         wall_ms: 7,
         request_id: id.map(RequestId),
         command,
     };
     match state.apply(&entry).outcome {
-        Outcome::Applied(_) => "ok".to_owned(),
-        Outcome::Rejected(rejection) => rejection.name(),
+        Outcome::Applied(_) => Ok(()),
+        Outcome::Rejected(rejection) => Err(rejection),
     }
 }
 
@@ -77,9 +77,9 @@ fn restore(identity: &str) -> Command {
 #[test]
 fn a_retried_command_is_recorded_once_with_its_epoch() {
     let mut state = cluster(NEWEST);
-    for (id, outcome) in [(1, "ok"), (1, "ok"), (2, "RingExists")] {
-        assert_eq!(apply(&mut state, Some(id), create()), outcome);
-    }
+    apply(&mut state, Some(1), create()).unwrap();
+    apply(&mut state, Some(1), create()).unwrap();
+    assert_rejected!(apply(&mut state, Some(2), create()), RingExists);
     let records = state.audit.records();
     assert_eq!(records.len(), 1);
     assert_eq!(records[0].action, action(Some("r")));
@@ -98,7 +98,7 @@ fn feature_level_1_stores_no_audit_records_or_revocations() {
         revoke("node/a", "admin/ann"),
         restore("node/a"),
     ] {
-        assert_eq!(apply(&mut state, None, command), "FeatureLevelTooLow");
+        assert_rejected!(apply(&mut state, None, command), FeatureLevelTooLow);
     }
     let json = serde_json::to_string(&state).unwrap();
     assert!(
@@ -110,14 +110,14 @@ fn feature_level_1_stores_no_audit_records_or_revocations() {
 #[test]
 fn a_flood_of_audit_records_evicts_only_records_of_the_same_class() {
     let mut state = cluster(NEWEST);
-    apply(&mut state, None, record(None, Verdict::DONE));
+    apply(&mut state, None, record(None, Verdict::DONE)).unwrap();
     let rejected = Verdict::Rejected {
         name: "NoWeight".to_owned(),
         message: String::new(),
     };
     for verdict in [Verdict::DONE, rejected] {
         for _ in 0..=MAX_RING_RECORDS {
-            apply(&mut state, None, record(Some("r"), verdict.clone()));
+            apply(&mut state, None, record(Some("r"), verdict.clone())).unwrap();
         }
     }
     let records = state.audit.records();
@@ -128,13 +128,19 @@ fn a_flood_of_audit_records_evicts_only_records_of_the_same_class() {
 #[test]
 fn revocations_are_versioned_and_bounded_and_cannot_lock_out_the_caller() {
     let mut state = cluster(NEWEST);
+    let locks_out = Err(Rejection::LocksOut {
+        identity: "admin/ann".into(),
+    });
+    let not_revoked = Err(Rejection::NotRevoked {
+        identity: "admin/bob".into(),
+    });
     for (command, outcome, version) in [
-        (revoke("admin/ann", "admin/ann"), "LocksOut", 0),
-        (revoke("admin/bob", "admin/ann"), "ok", 1),
-        (revoke("admin/bob", "admin/ann"), "ok", 1),
-        (revoke("admin/ann", "admin/bob"), "LocksOut", 1),
-        (restore("admin/bob"), "ok", 2),
-        (restore("admin/bob"), "NotRevoked", 2),
+        (revoke("admin/ann", "admin/ann"), locks_out.clone(), 0),
+        (revoke("admin/bob", "admin/ann"), Ok(()), 1),
+        (revoke("admin/bob", "admin/ann"), Ok(()), 1),
+        (revoke("admin/ann", "admin/bob"), locks_out, 1),
+        (restore("admin/bob"), Ok(()), 2),
+        (restore("admin/bob"), not_revoked, 2),
     ] {
         assert_eq!(apply(&mut state, None, command), outcome);
         assert_eq!(state.revocations.version, version);
@@ -145,14 +151,10 @@ fn revocations_are_versioned_and_bounded_and_cannot_lock_out_the_caller() {
             None,
             revoke(&format!("node/n{index}"), "admin/ann"),
         );
-        assert_eq!(
-            outcome,
-            if index < MAX_REVOKED {
-                "ok"
-            } else {
-                "TooManyRevoked"
-            }
-        );
+        match index {
+            MAX_REVOKED => assert_rejected!(outcome, TooManyRevoked),
+            _ => outcome.unwrap(),
+        }
     }
 }
 
@@ -163,7 +165,8 @@ fn a_restore_keeps_records_and_revocations_and_is_recorded() {
         &mut state,
         None,
         revoke("node/a", "admin/ann").audited(action(None)),
-    );
+    )
+    .unwrap();
     let stored: State = serde_json::from_slice(&serde_json::to_vec(&state).unwrap()).unwrap();
     let restored = stored.restored(9);
     assert_eq!(restored.revocations, state.revocations);
@@ -188,7 +191,7 @@ fn from_feature_level_3_a_clock_that_was_ahead_does_not_affect_later_times() {
         create(),
         revoke("node/a", "admin/ann"),
     ] {
-        assert_eq!(apply(&mut state, None, command), "ok");
+        apply(&mut state, None, command).unwrap();
     }
     let records = state.audit.records();
     let times: Vec<_> = records.iter().map(|record| record.wall_ms).collect();

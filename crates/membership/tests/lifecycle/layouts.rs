@@ -12,6 +12,7 @@ use annulus_ring::{
 };
 
 use super::support::World;
+use crate::assert_rejected;
 
 const TOKENS: Strategy = Strategy::Tokens { count: 16 };
 const RANKED: [Strategy; 2] = [TOKENS, Strategy::Rendezvous];
@@ -112,7 +113,7 @@ fn complete(world: &mut World, change: Change) {
 
 #[track_caller]
 fn assert_unsupported<T: std::fmt::Debug>(result: Result<T, Rejection>) {
-    assert_eq!(result.unwrap_err().name(), "UnsupportedByLayout");
+    assert_rejected!(result, UnsupportedByLayout);
 }
 
 fn join(at: usize) -> Change {
@@ -343,10 +344,7 @@ fn changes_that_a_layout_does_not_support_are_rejected() {
             to: tokens(MAX_TOKEN_COUNT),
         })
         .unwrap();
-    assert_eq!(
-        heavy.change(weight(0, 10_000)).unwrap_err().name(),
-        "TooManyTokens"
-    );
+    assert_rejected!(heavy.change(weight(0, 10_000)), TooManyTokens);
 
     let pin = Change::Pin {
         node: node(0),
@@ -379,7 +377,7 @@ fn feature_level_1_rejects_non_default_layouts() {
             target: Vec::new(),
         }),
     ] {
-        assert_eq!(result.unwrap_err().name(), "FeatureLevelTooLow");
+        assert_rejected!(result, FeatureLevelTooLow);
     }
 }
 

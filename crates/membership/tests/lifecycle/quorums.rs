@@ -2,7 +2,7 @@
 //! and an acknowledgement during a rollback.
 
 use super::support::World;
-use annulus_membership::{Change, ChangeId, RingCommand, next_step, waiting_for};
+use annulus_membership::{Change, ChangeId, Rejection, RingCommand, next_step, waiting_for};
 use annulus_ring::{NodeId, Replication, SessionId, Step};
 
 fn world(rf: u8) -> World {
@@ -85,7 +85,7 @@ fn a_smaller_read_quorum_takes_effect_only_after_the_remaining_replicas_catch_up
                 evidence: less,
             })
             .unwrap_err();
-        assert_eq!(refused.name(), "Evidence");
+        assert!(matches!(refused, Rejection::Evidence { .. }), "{refused}");
         world.ring_command(advance).unwrap();
         assert!(at(&world, Step::Switched));
     }

@@ -9,6 +9,7 @@ use annulus_ring::{
     Checksum, Epoch, FeatureLevel, Generation, Incarnation, NodeId, RingName, SessionId, Step,
 };
 
+use crate::assert_rejected;
 use crate::support::World;
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -86,12 +87,11 @@ fn standing(state: &State, node: &NodeState) -> Standing {
     state.standing(&name(), &node.hello, node.view_id, node.published)
 }
 
-/// Returns the name of the rejection, if any.
-fn apply(state: &mut State, command: RingCommand) -> Result<(), String> {
+fn apply(state: &mut State, command: RingCommand) -> Result<(), Rejection> {
     apply_to(state, name(), command)
 }
 
-fn apply_to(state: &mut State, ring: RingName, command: RingCommand) -> Result<(), String> {
+fn apply_to(state: &mut State, ring: RingName, command: RingCommand) -> Result<(), Rejection> {
     let entry = Entry {
         wall_ms: 0,
         request_id: None,
@@ -104,7 +104,7 @@ fn apply_to(state: &mut State, ring: RingName, command: RingCommand) -> Result<(
         .outcome
     {
         Outcome::Applied(_) => Ok(()),
-        Outcome::Rejected(rejection) => Err(rejection.name()),
+        Outcome::Rejected(rejection) => Err(rejection),
     }
 }
 
@@ -139,10 +139,7 @@ fn a_restored_ring_rejects_changes_until_it_is_recovered() {
     let mut state = world.state.clone().restored(NOW_MS);
     let next = |state: &State| next_step(state, &name(), &mut Reports::default(), 0);
     assert_eq!(next(&state), None);
-    assert_eq!(
-        apply(&mut state, next(&world.state).unwrap()).unwrap_err(),
-        "Recovering"
-    );
+    assert_rejected!(apply(&mut state, next(&world.state).unwrap()), Recovering);
 }
 
 #[test]
@@ -289,19 +286,11 @@ fn ring_recovery_rejects_a_corrupt_report_from_a_node() {
     for damage in damages {
         let mut view = view(&world);
         damage(&mut view);
-        assert_eq!(
-            assess(&state, &name(), &nodes, Some(&view))
-                .unwrap_err()
-                .name(),
-            "CannotAdopt"
-        );
+        assert_rejected!(assess(&state, &name(), &nodes, Some(&view)), CannotAdopt);
     }
     nodes[0].last_batch = BatchId(u64::MAX);
     let assessment = assess(&state, &name(), &nodes, Some(&view(&world))).unwrap();
-    assert_eq!(
-        assessment.adopt(&[], NOW_MS).unwrap_err().name(),
-        "CannotAdopt"
-    );
+    assert_rejected!(assessment.adopt(&[], NOW_MS), CannotAdopt);
 }
 
 #[test]
@@ -315,11 +304,11 @@ fn recovery_of_a_large_ring_rejects_log_entries_out_of_order_or_from_another_att
             .unwrap()
     };
     let ([first, last], [_, other_last]) = (parts(NOW_MS), parts(NOW_MS + 5));
-    assert_eq!(apply(&mut state, last.clone()).unwrap_err(), "CannotAdopt");
+    assert_rejected!(apply(&mut state, last.clone()), CannotAdopt);
     apply(&mut state, first).unwrap();
-    assert_eq!(apply(&mut state, other_last).unwrap_err(), "CannotAdopt");
+    assert_rejected!(apply(&mut state, other_last), CannotAdopt);
     apply(&mut state, last.clone()).unwrap();
-    assert_eq!(apply(&mut state, last).unwrap_err(), "NotRecovering");
+    assert_rejected!(apply(&mut state, last), NotRecovering);
 }
 
 #[test]
@@ -339,13 +328,13 @@ fn a_recreated_ring_refuses_the_nodes_of_the_deleted_one() {
     // Enough later deletions evict the record.
     for later in [0, 1_024] {
         let mut state = world.state.clone();
-        assert_eq!(
-            apply(&mut state, RingCommand::Delete { force: false }).unwrap_err(),
-            "RingHasMembers"
+        assert_rejected!(
+            apply(&mut state, RingCommand::Delete { force: false }),
+            RingHasMembers
         );
         apply(&mut state, RingCommand::Delete { force: true }).unwrap();
         assert_eq!(standing(&state, &report(&world, "a")), refused);
-        assert_eq!(apply(&mut state, freeze()).unwrap_err(), "RingDeleted");
+        assert_rejected!(apply(&mut state, freeze()), RingDeleted);
         for at in 0..later {
             for command in [create(), RingCommand::Delete { force: false }] {
                 apply_to(
@@ -369,10 +358,10 @@ fn a_node_that_registers_again_after_being_forgotten_gets_a_new_incarnation() {
     world.agent("f", "f", 100);
     world.join("f").unwrap();
     let mut forget = |node| world.ring_command(RingCommand::Forget { node: id(node) });
-    assert_eq!(forget("b").unwrap_err().name(), "StillMember");
-    assert_eq!(forget("f").unwrap_err().name(), "StillMember");
+    assert_rejected!(forget("b"), StillMember);
+    assert_rejected!(forget("f"), StillMember);
     forget("a").unwrap();
-    assert_eq!(forget("a").unwrap_err().name(), "UnknownNode");
+    assert_rejected!(forget("a"), UnknownNode);
     world.link(&id("a")).unwrap();
     assert_eq!(world.nodes[&id("a")].incarnation, Incarnation(2));
 }
@@ -381,13 +370,7 @@ fn a_node_that_registers_again_after_being_forgotten_gets_a_new_incarnation() {
 fn changed_soak_and_grace_periods_apply_to_a_drain_in_progress() {
     let mut world = cluster();
     let times = |soak_ms, grace_ms| RingCommand::SetTimes { soak_ms, grace_ms };
-    assert_eq!(
-        world
-            .ring_command(times(None, Some(u64::MAX)))
-            .unwrap_err()
-            .name(),
-        "TimeTooLong"
-    );
+    assert_rejected!(world.ring_command(times(None, Some(u64::MAX))), TimeTooLong);
     world
         .ring_command(times(Some(1 << 40), Some(1 << 40)))
         .unwrap();
@@ -421,7 +404,7 @@ fn service_addresses_and_hash_tags_need_feature_level_2_and_survive_ring_recover
         old.create("tagged", config.clone()),
         old.ring_command(set_service.clone()),
     ] {
-        assert_eq!(refused.unwrap_err().name(), "FeatureLevelTooLow");
+        assert_rejected!(refused, FeatureLevelTooLow);
     }
     let mut second = World::at_level(FeatureLevel(2), config.clone());
     second.agent("a", "a", 100);

@@ -7,6 +7,7 @@ use super::{
     cache_faults::{BY_TIME, cache, outcome, slow_join},
     support::World,
 };
+use crate::assert_rejected;
 
 pub(super) fn set(world: &mut World, warm_up: WarmUp) -> Result<(), Rejection> {
     world
@@ -67,17 +68,20 @@ fn a_warm_up_must_suit_the_ring_and_the_feature_level() {
         hit_ratio_permille,
         limit_ms: 1_000,
     };
-    for (level, config, warm_up, expected) in [
-        (4, &plain, BY_TIME, "FeatureLevelTooLow"),
-        (5, &RingConfig::default(), WarmUp::None, "NotACache"),
-        (5, &plain, by_hits(1_001), "HitRatio"),
-        (5, &plain, WarmUp::Time { time_ms: u64::MAX }, "TimeTooLong"),
-        (5, &exclusive, WarmUp::None, "NotForExclusive"),
-        (5, &exclusive, by_hits(900), "NotForExclusive"),
-        (5, &exclusive, WarmUp::Time { time_ms: 1_000 }, "Ok"),
-    ] {
-        let mut world = World::at_level(FeatureLevel(level), config.clone());
-        let found = format!("{:?}", set(&mut world, warm_up));
-        assert!(found.contains(expected), "{warm_up:?}: {found}");
-    }
+    let set_at = |level, config: &RingConfig, warm_up| {
+        set(
+            &mut World::at_level(FeatureLevel(level), config.clone()),
+            warm_up,
+        )
+    };
+    assert_rejected!(set_at(4, &plain, BY_TIME), FeatureLevelTooLow);
+    assert_rejected!(set_at(5, &RingConfig::default(), WarmUp::None), NotACache);
+    assert_rejected!(set_at(5, &plain, by_hits(1_001)), HitRatio);
+    assert_rejected!(
+        set_at(5, &plain, WarmUp::Time { time_ms: u64::MAX }),
+        TimeTooLong
+    );
+    assert_rejected!(set_at(5, &exclusive, WarmUp::None), NotForExclusive);
+    assert_rejected!(set_at(5, &exclusive, by_hits(900)), NotForExclusive);
+    set_at(5, &exclusive, WarmUp::Time { time_ms: 1_000 }).unwrap();
 }

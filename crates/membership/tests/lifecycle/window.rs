@@ -10,6 +10,7 @@ use annulus_membership::{
 use annulus_ring::{NodeId, Replication, Slot, Step};
 
 use super::support::World;
+use crate::assert_rejected;
 
 const WINDOW_MS: u64 = 60_000;
 /// The window plus its safety margin of 10% and one second.
@@ -90,44 +91,24 @@ fn waits(world: &World) -> String {
 
 #[test]
 fn ring_creation_validates_the_safety_window() {
-    let refused = |config: RingConfig| {
-        let mut world = World::new(World::config(1, 3));
-        let command = RingCommand::Create {
-            config,
-            accept: false,
-        };
-        let (create, name) = (command, annulus_ring::RingName::new("other").unwrap());
-        let full = annulus_membership::Command::Ring {
-            ring: name,
-            command: create,
-        };
-        match world.apply(None, full) {
-            annulus_membership::Outcome::Applied(_) => "taken".to_owned(),
-            annulus_membership::Outcome::Rejected(rejection) => rejection.name(),
-        }
-    };
+    let create = |config| World::new(World::config(1, 3)).create("other", config);
     let (shortest, longest) = SAFETY_WINDOW_MS.into_inner();
-    for (config, expected) in [
-        (config(2, 2, None), "taken"),
-        (config(2, 2, Some(shortest)), "taken"),
-        (config(2, 2, Some(longest)), "taken"),
-        (config(2, 2, Some(shortest - 1)), "SafetyWindow"),
-        (config(2, 2, Some(longest + 1)), "SafetyWindow"),
-        // With w = 1, two owners could both acknowledge writes. Only the window stops the old one.
-        (config(1, 3, None), "Replication"),
-        (config(1, 3, Some(WINDOW_MS)), "taken"),
-        // A window cannot help when read and write quorums do not overlap.
-        (config(1, 2, Some(WINDOW_MS)), "Replication"),
-        (
-            RingConfig {
-                safety_window_ms: Some(WINDOW_MS),
-                ..World::cache(2, 3, WarmUp::None)
-            },
-            "NotDurable",
-        ),
-    ] {
-        assert_eq!(refused(config.clone()), expected, "{config:?}");
+    for window_ms in [None, Some(shortest), Some(longest)] {
+        create(config(2, 2, window_ms)).unwrap();
     }
+    for window_ms in [shortest - 1, longest + 1] {
+        assert_rejected!(create(config(2, 2, Some(window_ms))), SafetyWindow);
+    }
+    // With w = 1, two owners could both acknowledge writes. Only the window stops the old one.
+    assert_rejected!(create(config(1, 3, None)), Replication);
+    create(config(1, 3, Some(WINDOW_MS))).unwrap();
+    // A window cannot help when read and write quorums do not overlap.
+    assert_rejected!(create(config(1, 2, Some(WINDOW_MS))), Replication);
+    let cache = RingConfig {
+        safety_window_ms: Some(WINDOW_MS),
+        ..World::cache(2, 3, WarmUp::None)
+    };
+    assert_rejected!(create(cache), NotDurable);
 }
 
 #[test]

@@ -202,3 +202,14 @@ pub fn publish(state: &mut State, name: &RingName) {
     checksum.0[8] = checksum.0[8].wrapping_add(1);
     state.note_checksum(name, checksum);
 }
+
+/// Asserts that a result is this variant of `Rejection`, whatever its fields.
+#[macro_export]
+macro_rules! assert_rejected {
+    ($result:expr, $variant:ident) => {
+        match $result {
+            Err(annulus_membership::Rejection::$variant { .. }) => {}
+            other => panic!("expected {}, got {other:?}", stringify!($variant)),
+        }
+    };
+}

@@ -1,7 +1,7 @@
 //! The commands that an external ring refuses, and those that only it accepts.
 
 use annulus_membership::{
-    Change, ForcedRemoval, Rejection, RequestId, RingCommand, RingConfig,
+    Change, ForcedRemoval, RequestId, RingCommand, RingConfig,
     external::{DEFAULT_LEASE_MS, ExternalCommand, MAX_TASK_TEXT, MoveId, Task, TaskResult},
     plan_command,
 };
@@ -11,11 +11,7 @@ use super::{
     operator::{STOPPED, declare},
     suite::{External, SLOTS, World, config, id, token},
 };
-use crate::variants;
-
-fn reason<T: std::fmt::Debug>(result: Result<T, Rejection>) -> String {
-    variants::name(&result.unwrap_err())
-}
+use crate::assert_rejected;
 
 fn create(config: RingConfig) -> RingCommand {
     RingCommand::Create {
@@ -40,15 +36,15 @@ fn level_4_refuses_external_rings_and_their_commands() {
 fn tokens_and_maintenance_need_level_6() {
     let mut world = World::cluster(External::default(), FeatureLevel(5));
     let strategy = Strategy::Tokens { count: 8 };
-    assert_eq!(
-        reason(world.propose(create(RingConfig {
+    assert_rejected!(
+        world.propose(create(RingConfig {
             strategy,
             ..config(3)
-        }))),
-        "NotForExternal"
+        })),
+        NotForExternal
     );
     world.propose(create(config(3))).unwrap();
-    assert_eq!(reason(world.maintain(&id("n0"), true)), "NotForExternal");
+    assert_rejected!(world.maintain(&id("n0"), true), NotForExternal);
 }
 
 #[test]
@@ -60,10 +56,7 @@ fn a_ring_with_agents_refuses_external_commands_and_serializes_as_before() {
         },
         0,
     );
-    assert_eq!(
-        reason(world.external(declare("n0", "n0:1", "z0"))),
-        "NotExternal"
-    );
+    assert_rejected!(world.external(declare("n0", "n0:1", "z0")), NotExternal);
     assert!(
         !serde_json::to_string(&world.state)
             .unwrap()
@@ -84,7 +77,7 @@ fn settings_that_need_agents_are_refused() {
     for edit in edits {
         let mut config = config(1);
         edit(&mut config);
-        assert_eq!(reason(world.propose(create(config))), "NotForExternal");
+        assert_rejected!(world.propose(create(config)), NotForExternal);
     }
 }
 
@@ -117,14 +110,14 @@ fn operations_that_need_agents_are_refused() {
         RingCommand::SetSelfService { allowed: true },
         RingCommand::HandOvers(Vec::new()),
     ] {
-        assert_eq!(reason(world.propose(command)), "NotForExternal");
+        assert_rejected!(world.propose(command), NotForExternal);
     }
     let to = config(3).replication;
     for change in [
         Change::Replication { to, accept: true },
         Change::Layout { to: Strategy::Jump },
     ] {
-        assert_eq!(reason(world.change(change.clone())), "NotForExternal");
+        assert_rejected!(world.change(change.clone()), NotForExternal);
         assert!(plan_command(&world.ring, world.ring(), &[change]).is_err());
     }
 }
@@ -139,16 +132,22 @@ fn an_address_has_one_node_and_changes_only_with_a_confirmation() {
         stopped: stopped.to_owned(),
     };
     world.external(declare("n0", "n0.z0:1", "z0")).unwrap();
-    for (command, expected) in [
-        (declare("n0", "other:1", "z0"), "AddressDiffers"),
-        (declare("n0", "n0.z0:1", "z1"), "AlreadyDeclared"),
-        (declare("n9", "n0.z0:1", "z0"), "EndpointTaken"),
-        (set_address("n0.z0:1", "n1.z1:1", STOPPED), "EndpointTaken"),
-        (set_address("wrong:1", "other:1", STOPPED), "AddressDiffers"),
-        (set_address("n0.z0:1", "other:1", ""), "StopUnconfirmed"),
-    ] {
-        assert_eq!(reason(world.external(command)), expected);
-    }
+    let mut propose = |command| world.external(command);
+    assert_rejected!(propose(declare("n0", "other:1", "z0")), AddressDiffers);
+    assert_rejected!(propose(declare("n0", "n0.z0:1", "z1")), AlreadyDeclared);
+    assert_rejected!(propose(declare("n9", "n0.z0:1", "z0")), EndpointTaken);
+    assert_rejected!(
+        propose(set_address("n0.z0:1", "n1.z1:1", STOPPED)),
+        EndpointTaken
+    );
+    assert_rejected!(
+        propose(set_address("wrong:1", "other:1", STOPPED)),
+        AddressDiffers
+    );
+    assert_rejected!(
+        propose(set_address("n0.z0:1", "other:1", "")),
+        StopUnconfirmed
+    );
 }
 
 #[test]
@@ -157,9 +156,9 @@ fn a_forced_removal_needs_a_confirmed_stop() {
     let (node, _) = world.join_new();
     world.lead(0);
     let removal = ForcedRemoval::default();
-    assert_eq!(
-        reason(world.change(Change::Remove { node, removal })),
-        "StopUnconfirmed"
+    assert_rejected!(
+        world.change(Change::Remove { node, removal }),
+        StopUnconfirmed
     );
 }
 
@@ -172,17 +171,17 @@ fn only_a_live_replica_becomes_the_owner_and_only_in_the_expected_term() {
         .into_iter()
         .find(|node| !set.contains(node))
         .unwrap();
-    assert_eq!(reason(world.set_owner(&outsider, 0)), "NotReplica");
-    assert_eq!(reason(world.set_owner(&set[1], SLOTS)), "NotReplica");
+    assert_rejected!(world.set_owner(&outsider, 0), NotReplica);
+    assert_rejected!(world.set_owner(&set[1], SLOTS), NotReplica);
     world.set_owner(&set[1], 0).unwrap();
     let late = ExternalCommand::SetOwner {
         node: set[2].clone(),
         slots: vec![Slot(0)],
         expected_term,
     };
-    assert_eq!(reason(world.external(late)), "StaleTerm");
+    assert_rejected!(world.external(late), StaleTerm);
     world.mark(&set[2], Availability::Down).unwrap();
-    assert_eq!(reason(world.set_owner(&set[2], 0)), "NodeDown");
+    assert_rejected!(world.set_owner(&set[2], 0), NodeDown);
 }
 
 #[test]
@@ -190,10 +189,10 @@ fn invalid_and_repeated_task_requests_are_refused() {
     let mut world = World::serving(1, 1);
     world.join_new();
     let open = (0..2).filter_map(|_| world.leader_acts()).last().unwrap();
-    assert_eq!(reason(world.propose(open)), "StaleTarget");
+    assert_rejected!(world.propose(open), StaleTarget);
     let (id, task) = world.offer().unwrap();
-    assert_eq!(reason(world.claim((MoveId(99), task))), "UnknownMove");
-    assert_eq!(reason(world.claim((id, Task::Fence))), "TaskUnavailable");
+    assert_rejected!(world.claim((MoveId(99), task)), UnknownMove);
+    assert_rejected!(world.claim((id, Task::Fence)), TaskUnavailable);
     for (mover, lease_ms) in [("", DEFAULT_LEASE_MS), ("mover", 1), ("mover", u64::MAX)] {
         let (mover, request) = (mover.to_owned(), RequestId(1));
         let claim = ExternalCommand::Claim {
@@ -203,18 +202,18 @@ fn invalid_and_repeated_task_requests_are_refused() {
             lease_ms,
             request,
         };
-        assert_eq!(reason(world.external(claim)), "BadTask");
+        assert_rejected!(world.external(claim), BadTask);
     }
     let token = token(world.claim((id, task)).unwrap().task.token);
-    assert_eq!(reason(world.claim((id, task))), "TaskUnavailable");
+    assert_rejected!(world.claim((id, task)), TaskUnavailable);
     let finish = |bytes| ExternalCommand::Finish {
         token,
         result: TaskResult::Done {
             cursor: Some("x".repeat(bytes)),
         },
     };
-    assert_eq!(reason(world.external(finish(MAX_TASK_TEXT + 1))), "BadTask");
+    assert_rejected!(world.external(finish(MAX_TASK_TEXT + 1)), BadTask);
     world.external(finish(MAX_TASK_TEXT)).unwrap();
-    assert_eq!(reason(world.external(finish(0))), "StaleToken");
+    assert_rejected!(world.external(finish(0)), StaleToken);
     assert_eq!(world.ring().external.moves[&id].cursor.len(), MAX_TASK_TEXT);
 }
