@@ -84,7 +84,7 @@ pub use rules::{
     external::{SlotGroup, Wait},
     fold,
     levels::Feature,
-    modes::{Capabilities, Mode, Support},
+    modes::{Capabilities, Mode, Operation},
     removal,
     totals::{OwnedSlots, SlotTotals},
     view,

@@ -1,12 +1,12 @@
 //! Configures and shows a ring's load balancer. Both need the nodes' reports, which only the leader has.
 
 use annulus_membership::{
-    Rejection, RingCommand,
+    Operation, Rejection, RingCommand,
     balance::{Measure, Mode},
 };
 use annulus_proto::{convert, v1};
 
-use super::{Admin, request_id_of};
+use super::{Admin, external, request_id_of};
 use crate::api::{
     balance, check_not_recovering,
     forwarding::{Call, Place, forward},
@@ -75,9 +75,11 @@ pub(super) async fn get(
     let now_ms = admin.context.clock.now_ms();
     let view = admin.view(&name)?;
     let ring = view.ring();
-    if !ring.may_balance_stores(&view.state) {
-        let refusal = ring.capabilities().balancing.err().unwrap_or_default();
-        super::external::require_agents(ring, refusal)?;
+    if ring.capabilities().has_movers {
+        let operation = Operation::Balance(Measure::Bytes);
+        view.state
+            .require(&ring.config, operation)
+            .map_err(|refusal| external::state_limits(refusal.into(), Some(operation)))?;
     }
     Ok(balance::status(&name, ring, view.reports(), now_ms, true))
 }

@@ -1,13 +1,13 @@
 //! Operators' calls about the members of an external ring, and the refusal of calls that need agents.
 
 use annulus_membership::{
-    Command, DEFAULT_WEIGHT, Feature, Mode, Rejection, RingCommand, RingState, Spans, State,
-    Support,
+    Change, Command, DEFAULT_WEIGHT, Feature, Operation, Rejection, RingCommand, RingState, Spans,
+    State,
     advice::for_rejection,
     external::{ExternalCommand, MOVE_LIMITS},
 };
 use annulus_proto::{convert, v1};
-use annulus_ring::{Availability, Epoch, Generation, Member, NodeId, RingName, Slot};
+use annulus_ring::{Availability, Epoch, FeatureLevel, Generation, Member, NodeId, RingName, Slot};
 
 use super::{Admin, Decoded, request_id_of, respond, unknown_ring};
 use crate::{
@@ -276,17 +276,44 @@ async fn propose_derived(
     }
 }
 
-/// On an external ring, replaces a rejection's advice to start or restart an agent, and texts that later feature
-/// levels have outdated. The log records those, so they cannot change there.
+/// The operation for which an external ring may refuse `command`, among those that have [`Operation::external_limits`].
+pub(super) fn limited_operation(command: &RingCommand, level: FeatureLevel) -> Option<Operation> {
+    match command {
+        RingCommand::Create { config, .. }
+        | RingCommand::External(ExternalCommand::Recreate { config }) => {
+            let layout = Operation::Layout(config.strategy);
+            (!config.supports(layout, level)).then_some(layout)
+        }
+        RingCommand::Change {
+            change: Change::Layout { .. },
+            ..
+        } => Some(Operation::ChangeLayout),
+        RingCommand::SetBalance { by, .. } => Some(Operation::Balance(by.unwrap_or_default())),
+        RingCommand::Maintain { .. } => Some(Operation::Maintenance),
+        _ => None,
+    }
+}
+
+/// If `error` is an external ring's refusal of `operation`, says which external rings support it.
+pub(super) fn state_limits(error: ApiError, operation: Option<Operation>) -> ApiError {
+    match (error, operation.and_then(Operation::external_limits)) {
+        (ApiError::Rejected(rejection @ Rejection::NotForExternal { .. }), Some(message)) => {
+            let rejection = Box::new(rejection);
+            ApiError::Reworded { rejection, message }
+        }
+        (error, _) => error,
+    }
+}
+
+/// On an external ring, replaces a rejection's advice to start or restart an agent.
 pub(super) fn reword(context: &Context, call: &Call, error: ApiError) -> ApiError {
     let ApiError::Rejected(rejection) = error else {
         return error;
     };
     let name = call.action.as_ref().and_then(|action| action.ring.as_ref());
-    let message = context.read_state(|state| match name.and_then(|name| ring(state, name).ok()) {
-        Some(ring) => for_rejection(ring, &rejection).or_else(|| advice(&rejection)),
-        None if matches!(rejection, Rejection::NotForExternal { .. }) => advice(&rejection),
-        None => None,
+    let message = context.read_state(|state| {
+        let ring = ring(state, name?).ok()?;
+        for_rejection(ring, &rejection).or_else(|| advice(&rejection))
     });
     match message {
         Some(message) => ApiError::Reworded {
@@ -300,26 +327,7 @@ pub(super) fn reword(context: &Context, call: &Call, error: ApiError) -> ApiErro
 fn advice(rejection: &Rejection) -> Option<String> {
     let add =
         |node: &str| format!("`annulus node add RING {node} --address HOST:PORT --zone ZONE`");
-    let level = Feature::ReplicatedStores.level().0;
-    let is_refusal = |what: &str, support: Support| support == Err(what);
-    let external = Mode::External.capabilities();
     Some(match rejection {
-        Rejection::NotForExternal { what } if is_refusal(what, external.single_maintenance) => {
-            format!(
-                "an external ring supports maintenance only with several replicas, and from feature level {level}; \
-             otherwise restart the store with its own tools"
-            )
-        }
-        Rejection::NotForExternal { what } if is_refusal(what, external.computed_layouts) => {
-            format!(
-                "an external ring has the slots layout or, from feature level {level}, the tokens layout, and keeps the \
-             one that it was created with"
-            )
-        }
-        Rejection::NotForExternal { what } if is_refusal(what, external.balancing) => format!(
-            "an external ring is balanced only with `--by bytes`, with one replica, and from feature level {level}; otherwise \
-             change weights or pins"
-        ),
         Rejection::NoFounders => format!(
             "no nodes to bootstrap the ring with; declare each with {}",
             add("NODE")

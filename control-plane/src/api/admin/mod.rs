@@ -159,6 +159,7 @@ impl Admin {
         let unchecked = Box::pin(space::unchecked(self, call, &ring, &command)).await;
         let skipped = Box::pin(skipped::findings(self, call, &ring, &command)).await;
         let consequences = skipped::consequences(self, &ring, &command);
+        let operation = external::limited_operation(&command, self.context.node.shared().level());
         if accept && self.checks_formats(&ring) {
             command = RingCommand::AcceptUnreadable(command.into());
         } else if !accept && foreign_keys::needs_mark(self, &ring, &command) {
@@ -171,7 +172,10 @@ impl Admin {
         let outcome = audit::submit(&self.context, call, kind, request_id, command).await?;
         let mut response = match respond(outcome, &ring) {
             Ok(response) => response,
-            Err(error) => return Err(risk::unless_held(self, call, &ring, error).await),
+            Err(error) => {
+                let error = external::state_limits(error, operation);
+                return Err(risk::unless_held(self, call, &ring, error).await);
+            }
         };
         earlier.add_to(&mut response, &ring);
         response.notes.extend(

@@ -14,6 +14,7 @@ use crate::{
     },
     rules::{
         balancing::{self, Unsupported},
+        modes::Operation,
         planning::nothing_pending,
     },
 };
@@ -30,12 +31,16 @@ pub(super) fn configure(
         return Err(Rejection::BadRoundLength { found_ms: every_ms });
     }
     let is_single = ring.config.replication.rf == 1;
-    let is_external = ring.capabilities().has_movers;
-    let may_copy =
-        is_external || state.rules().balances_by_copying && ring.capabilities().may_drop_entries;
-    if by.is_some_and(|by| by != Measure::Requests) && !(may_copy && is_single) {
+    let level = state.feature_level;
+    let lacks = |by| !ring.config.supports(Operation::Balance(by), level);
+    if by.is_some_and(|by| by != Measure::Requests && lacks(by)) {
         return Err(Unsupported::BySize.into());
     }
+    // A ring with several replicas keeps a measure too, which applies once it has only one.
+    let by_bytes = ring
+        .mode()
+        .first_level(Operation::Balance(Measure::Bytes), 1);
+    let may_copy = by_bytes.is_some_and(|first| first <= level);
     let by = may_copy.then(|| by.or(ring.balance.settings.by).unwrap_or_default());
     if let Some(reason) = Unsupported::with(ring, by).filter(|_| mode != Mode::Off) {
         return Err(reason.into());

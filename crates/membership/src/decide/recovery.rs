@@ -125,7 +125,7 @@ pub(crate) fn adopt(
         // The servers were restored to a level at which the balancer could neither work nor be turned off.
         adopted.balance = Balance::default();
     }
-    if !state.rules().balances_by_copying {
+    if !state.rules().keeps_balance_measure {
         adopted.balance.settings.by = None;
     }
     adopted.published_at_ms = state.wall_ms;

@@ -12,7 +12,7 @@ use annulus_ring::{
 };
 
 use crate::model::{
-    HandoverBatch, PinKind, Rejection, RingState, State, TransitionState,
+    HandoverBatch, PinKind, Rejection, RingState, TransitionState,
     balance::{Cause, Measure, Mode},
 };
 
@@ -93,14 +93,6 @@ impl From<Unsupported> for Rejection {
 }
 
 impl RingState {
-    /// Whether the ring is external, and the balancer is available for it.
-    #[must_use]
-    pub fn may_balance_stores(&self, state: &State) -> bool {
-        self.capabilities().has_movers
-            && self.config.replication.rf == 1
-            && state.rules().extends_external_rings
-    }
-
     /// Whether the balancer is on, and the ring's settings support it.
     #[must_use]
     pub fn balances_load(&self) -> bool {

@@ -8,7 +8,7 @@ use annulus_ring::{
     Availability, Handle, List, Member, MemberState, NodeId, Slot, SlotChange, Step, Strategy,
 };
 
-use super::modes::Mode;
+use super::modes::{Mode, Operation};
 use crate::model::{
     Change, ChangeId, ChangePhase, ChangeRecord, Rejection, Requester, RingCommand, RingConfig,
     RingState, State, TargetFault, TransitionState,
@@ -22,13 +22,12 @@ fn unsupported<T>(what: &str) -> Result<T, Rejection> {
 
 /// Checks the settings of a new ring.
 pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
-    let mode = config.mode();
-    if mode != Mode::Exclusive {
+    if config.mode() != Mode::Exclusive {
         Ok(())
     } else if config.replication.rf != 1 {
-        mode.require(|capabilities| capabilities.rf_changes)
+        config.require(Operation::ChangeRf)
     } else if config.strategy == Strategy::Jump {
-        mode.require(|capabilities| capabilities.jump_layout)
+        config.require(Operation::Layout(Strategy::Jump))
     } else if config.safety_window_ms.is_none() {
         unsupported("serving without a safety window, which limits its leases")
     } else if config.warm_up.hit_ratio_permille().is_some() {
@@ -43,10 +42,8 @@ pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
 pub(crate) fn check_change(ring: &RingState, change: &Change) -> Result<(), Rejection> {
     match change {
         _ if ring.mode() != Mode::Exclusive => Ok(()),
-        Change::Replication { .. } => ring.mode().require(|capabilities| capabilities.rf_changes),
-        Change::Layout { to: Strategy::Jump } => {
-            ring.mode().require(|capabilities| capabilities.jump_layout)
-        }
+        Change::Replication { .. } => ring.config.require(Operation::ChangeRf),
+        Change::Layout { to } => ring.config.require(Operation::Layout(*to)),
         _ => Ok(()),
     }
 }
@@ -61,9 +58,9 @@ pub(crate) fn check_command(
         _ if ring.mode() != Mode::Exclusive => Ok(()),
         RingCommand::Requeue { .. } if state.rules().yields_to_later_changes => Ok(()),
         RingCommand::Convert { .. } | RingCommand::Repartition { .. } => {
-            ring.mode().require(|capabilities| capabilities.conversions)
+            ring.config.require(Operation::Convert)
         }
-        RingCommand::Rebuild { .. } => ring.mode().require(|capabilities| capabilities.rebuilds),
+        RingCommand::Rebuild { .. } => ring.config.require(Operation::Rebuild),
         RingCommand::Requeue { .. } | RingCommand::Replan { .. } if ring.has_switched_slots() => {
             unsupported("restarting a transition that has switched slots")
         }

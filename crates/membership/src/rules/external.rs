@@ -8,7 +8,7 @@ mod swap;
 
 use std::collections::BTreeMap;
 
-use annulus_ring::{Generation, Handle, List, Member, NodeId, Slot, Strategy};
+use annulus_ring::{Generation, Handle, List, Member, NodeId, Slot};
 
 pub use self::gate::Wait;
 pub(crate) use self::{
@@ -16,7 +16,7 @@ pub(crate) use self::{
     goals::GoalRules,
     swap::{Swap, next_swap},
 };
-use super::modes::Mode;
+use super::modes::{Mode, Operation};
 use crate::{
     model::{
         Change, ForcedRemoval, Rejection, RingConfig, RingState, Spans, State,
@@ -37,29 +37,24 @@ pub(crate) fn unsupported<T>(what: &str) -> Result<T, Rejection> {
 
 /// Checks the settings of a new ring.
 pub(crate) fn check(state: &State, config: &RingConfig) -> Result<(), Rejection> {
-    let mode = config.mode();
-    let takes_tokens =
-        state.rules().extends_external_rings && matches!(config.strategy, Strategy::Tokens { .. });
-    if mode != Mode::External {
-        Ok(())
-    } else if !config.strategy.is_slots() && !takes_tokens {
-        mode.require(|capabilities| capabilities.computed_layouts)
-    } else if config.safety_window_ms.is_some() {
-        mode.require(|capabilities| capabilities.safety_window)
-    } else if config.soak_ms > 0 {
-        unsupported(NO_SOAK)
-    } else {
-        Ok(())
+    if config.mode() != Mode::External {
+        return Ok(());
     }
+    state.require(config, Operation::Layout(config.strategy))?;
+    if config.safety_window_ms.is_some() {
+        state.require(config, Operation::SafetyWindow)?;
+    }
+    if config.soak_ms > 0 {
+        return unsupported(NO_SOAK);
+    }
+    Ok(())
 }
 
 pub(crate) fn check_change(ring: &RingState, change: &Change) -> Result<(), Rejection> {
     match change {
         _ if ring.mode() != Mode::External => Ok(()),
-        Change::Replication { .. } => ring.mode().require(|capabilities| capabilities.rf_changes),
-        Change::Layout { .. } => ring
-            .mode()
-            .require(|capabilities| capabilities.computed_layouts),
+        Change::Replication { .. } => ring.config.require(Operation::ChangeRf),
+        Change::Layout { .. } => ring.config.require(Operation::ChangeLayout),
         _ => Ok(()),
     }
 }

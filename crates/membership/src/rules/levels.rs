@@ -7,7 +7,7 @@
 //! - To change a rule, add a field to [`Rules`] and keep the old value (or function) in the rows
 //!   of released levels. `decide` and `evolve` read [`State::rules`]; they never compare levels.
 //! - To add a command or a command field, give its level in [`Command::level`].
-//! - To use a feature outside the state machine, name it in [`Feature`].
+//! - To use a feature outside the state machine, or in the table of [`Mode::first_level`], name it in [`Feature`].
 //! - A new state or snapshot field must be omitted while it has its default value, and only a
 //!   command or rule of the new level may set it.
 
@@ -34,10 +34,14 @@ pub enum Feature {
     Forgetting,
     /// Changing the soak, the grace period and the failure-detection times.
     TimeSettings,
+    /// The layouts `tokens`, `rendezvous` and `jump`, and changing the layout.
+    Layouts,
     /// Exclusive rings.
     ExclusiveRings,
     /// The load balancer.
     Balancing,
+    /// Rebuilding a member under its own name.
+    Rebuilds,
     /// Nodes join and drain themselves, and changes record who asked for them.
     SelfService,
     /// An exclusive ring's transitions move large batches without a pause between them.
@@ -72,8 +76,9 @@ impl Feature {
             | Self::Repartitions
             | Self::ServiceAddresses
             | Self::Forgetting
-            | Self::TimeSettings => 2,
-            Self::ExclusiveRings | Self::Balancing => 3,
+            | Self::TimeSettings
+            | Self::Layouts => 2,
+            Self::ExclusiveRings | Self::Balancing | Self::Rebuilds => 3,
             Self::SelfService
             | Self::RollingUpdates
             | Self::QuickRemoval
@@ -152,12 +157,12 @@ pub(crate) struct Rules {
     pub(crate) marks_down_at_exit: bool,
     /// Whether the leader proposes [`RingCommand::Refill`].
     pub(crate) refills_replicas: bool,
-    /// Whether the balancer can be turned on for a plain cache with one replica.
-    pub(crate) balances_by_copying: bool,
+    /// Whether a recovered ring keeps the measure that its balancer evens out.
+    pub(crate) keeps_balance_measure: bool,
     /// Whether an external ring records every report of an owner, and accepts one that names an outgoing replica.
     pub(crate) orders_elections: bool,
-    /// Whether an external ring may have the `tokens` layout, and its members may be in maintenance.
-    pub(crate) extends_external_rings: bool,
+    /// Whether the bootstrap of an external ring warns if it has too few slots.
+    pub(crate) warns_of_few_slots: bool,
     /// Whether each move of an external ring takes its incoming member from a zone that the slot would otherwise lack.
     pub(crate) spreads_each_move: bool,
     /// Whether a member's maintenance ends the claims of the copies that it receives, and no claim of a fence.
@@ -211,9 +216,9 @@ const LEVEL_1: Rules = Rules {
     records_removals: false,
     marks_down_at_exit: false,
     refills_replicas: false,
-    balances_by_copying: false,
+    keeps_balance_measure: false,
     orders_elections: false,
-    extends_external_rings: false,
+    warns_of_few_slots: false,
     spreads_each_move: false,
     interrupts_copies: false,
     unblocks_maintenance: false,
@@ -257,14 +262,14 @@ const LEVEL_5: Rules = Rules {
     records_removals: true,
     marks_down_at_exit: true,
     refills_replicas: true,
-    balances_by_copying: true,
+    keeps_balance_measure: true,
     recovery_reason: recovered_at_level_5,
     ..LEVEL_4
 };
 /// Released in 0.5.0. Do not edit.
 const LEVEL_6: Rules = Rules {
     orders_elections: true,
-    extends_external_rings: true,
+    warns_of_few_slots: true,
     recovery_reason: recovered,
     ..LEVEL_5
 };

@@ -1,11 +1,14 @@
 //! Everything that differs between the kinds of ring. **Only this file and the codecs read the stored kind fields.**
 //!
-//! Code asks for the capability that it means, as in `ring.capabilities().verifies_copies`. It names a [`Mode`] only to
-//! enter the module of that mode. Log entries are decided again on replay, so changing a value needs a new
-//! feature level.
+//! Code asks for the behavior that it means, as in `ring.capabilities().verifies_copies`, or whether the ring supports an
+//! [`Operation`]. It names a [`Mode`] only to enter the module of that mode. Log entries are decided again on replay, so
+//! changing a value needs a new feature level.
+
+mod operations;
 
 use annulus_ring::RingKind;
 
+pub use self::operations::Operation;
 use crate::model::{Rejection, RingConfig, RingState};
 
 /// A ring's kind as users know it.
@@ -22,10 +25,7 @@ pub enum Mode {
     External,
 }
 
-/// Whether a mode has an operation or setting. The error names it for the refusal, and may say why.
-pub type Support = Result<(), &'static str>;
-
-/// The behavior of one mode.
+/// The behavior of one mode, at every feature level and replica count.
 #[derive(Clone, Copy, Debug)]
 pub struct Capabilities {
     /// Members run agents, which connect to the leader, report, and adopt epochs.
@@ -68,27 +68,6 @@ pub struct Capabilities {
     pub recovers_lost_servers: bool,
     /// A stopping member's drain ends the hold-down of the members that it needs.
     pub hurries_exits: bool,
-
-    /// Changing the replication factor and quorums.
-    pub rf_changes: Support,
-    /// Doubling the slots, and changing the hash.
-    pub conversions: Support,
-    /// The layout `rendezvous`, and changing the layout.
-    pub computed_layouts: Support,
-    /// The layout `jump`.
-    pub jump_layout: Support,
-    /// The load balancer.
-    pub balancing: Support,
-    /// A limit on serving without the control plane.
-    pub safety_window: Support,
-    /// Failure detection and automatic removal.
-    pub failure_detection: Support,
-    /// Maintenance of a member whose slots have no other replica.
-    pub single_maintenance: Support,
-    /// Rebuilding a member under its own name.
-    pub rebuilds: Support,
-    /// Nodes that join and drain themselves.
-    pub self_service: Support,
 }
 
 const DURABLE: Capabilities = Capabilities {
@@ -110,16 +89,6 @@ const DURABLE: Capabilities = Capabilities {
     checks_foreign_keys: false,
     recovers_lost_servers: false,
     hurries_exits: false,
-    rf_changes: Ok(()),
-    conversions: Ok(()),
-    computed_layouts: Ok(()),
-    jump_layout: Err("the jump layout"),
-    balancing: Ok(()),
-    safety_window: Ok(()),
-    failure_detection: Ok(()),
-    single_maintenance: Ok(()),
-    rebuilds: Ok(()),
-    self_service: Ok(()),
 };
 
 const CACHE: Capabilities = Capabilities {
@@ -141,16 +110,6 @@ const CACHE: Capabilities = Capabilities {
     checks_foreign_keys: true,
     recovers_lost_servers: true,
     hurries_exits: true,
-    rf_changes: Ok(()),
-    conversions: Ok(()),
-    computed_layouts: Ok(()),
-    jump_layout: Ok(()),
-    balancing: Ok(()),
-    safety_window: Err("a safety window"),
-    failure_detection: Ok(()),
-    single_maintenance: Ok(()),
-    rebuilds: Ok(()),
-    self_service: Ok(()),
 };
 
 const EXCLUSIVE: Capabilities = Capabilities {
@@ -172,18 +131,6 @@ const EXCLUSIVE: Capabilities = Capabilities {
     checks_foreign_keys: true,
     recovers_lost_servers: false,
     hurries_exits: true,
-    rf_changes: Err("more than one replica, because sidecars do not replicate state"),
-    conversions: Err("another hash or slot count, because services keep their state by slot"),
-    computed_layouts: Ok(()),
-    jump_layout: Err("the jump layout, which cannot remove every dead node"),
-    balancing: Ok(()),
-    safety_window: Ok(()),
-    failure_detection: Ok(()),
-    single_maintenance: Ok(()),
-    rebuilds: Err(
-        "rebuilding a node; remove it with `annulus node remove RING NODE --dead`, then join it",
-    ),
-    self_service: Ok(()),
 };
 
 const EXTERNAL: Capabilities = Capabilities {
@@ -205,18 +152,6 @@ const EXTERNAL: Capabilities = Capabilities {
     checks_foreign_keys: false,
     recovers_lost_servers: false,
     hurries_exits: false,
-    rf_changes: Err("replication changes, because the store replicates"),
-    conversions: Err("another hash or slot count, because its stores keep their data by slot"),
-    computed_layouts: Err("any layout but slots"),
-    jump_layout: Err("any layout but slots"),
-    balancing: Err("balancing by load, which agents measure; change weights or pins instead"),
-    safety_window: Err("a safety window, because its members run no agent"),
-    failure_detection: Err(
-        "failure detection or automatic removal, because its members send no heartbeats",
-    ),
-    single_maintenance: Err("maintenance, because the store handles its own restarts"),
-    rebuilds: Err("rebuilding a member; replace it by a node with another name"),
-    self_service: Err("self-service, because its members run no agent"),
 };
 
 impl Mode {
@@ -266,12 +201,7 @@ impl Mode {
         }
     }
 
-    /// Refuses what this mode does not support.
-    pub(crate) fn require(self, support: fn(&Capabilities) -> Support) -> Result<(), Rejection> {
-        support(self.capabilities()).map_err(|what| self.refusal(what))
-    }
-
-    fn refusal(self, what: &str) -> Rejection {
+    fn lacks(self, what: &str) -> Rejection {
         let what = what.to_owned();
         match self {
             Self::Durable => Rejection::NotACache { setting: what },
@@ -300,9 +230,9 @@ impl RingConfig {
         let mode = self.mode();
         match mode {
             Mode::External if self.kind != mode.kind() || self.exclusive => {
-                Err(mode.refusal("the cache or exclusive kind, whose moves may drop data"))
+                Err(mode.lacks("the cache or exclusive kind, whose moves may drop data"))
             }
-            Mode::Exclusive if self.kind != mode.kind() => Err(mode.refusal("the durable kind")),
+            Mode::Exclusive if self.kind != mode.kind() => Err(mode.lacks("the durable kind")),
             _ => Ok(()),
         }
     }

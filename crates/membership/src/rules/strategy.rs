@@ -6,6 +6,7 @@ use annulus_ring::{
     strategy::{MAX_RING_TOKENS, Node, StrategyError},
 };
 
+use super::modes::Operation;
 use crate::{
     model::{Change, LayoutFault, Rejection, RingConfig, RingState},
     rules::{chain, expected::Expected, fold::Fold},
@@ -38,9 +39,9 @@ pub(crate) fn check(
     weights: impl Iterator<Item = Weight> + Clone,
 ) -> Result<(), Rejection> {
     if config.strategy == Strategy::Jump {
-        if config.capabilities().jump_layout.is_err() || config.replication.rf != 1 {
-            return Err(LayoutFault::JumpReplicas.into());
-        }
+        config
+            .require(Operation::Layout(Strategy::Jump))
+            .map_err(|_| LayoutFault::JumpReplicas)?;
         let (least, most) = (weights.clone().min(), weights.clone().max());
         if least != most || least == Some(Weight::ZERO) {
             return Err(LayoutFault::JumpWeights.into());

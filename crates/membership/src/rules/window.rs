@@ -7,6 +7,7 @@
 
 use annulus_ring::{Replication, ReplicationError};
 
+use super::modes::Operation;
 use crate::model::{Rejection, RingConfig, SAFETY_WINDOW_MS};
 
 /// Checks that a safety window is within bounds and is set only on a durable or exclusive ring.
@@ -14,9 +15,7 @@ pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
     let Some(found_ms) = config.safety_window_ms else {
         return Ok(());
     };
-    config
-        .mode()
-        .require(|capabilities| capabilities.safety_window)?;
+    config.require(Operation::SafetyWindow)?;
     if !SAFETY_WINDOW_MS.contains(&found_ms) {
         return Err(Rejection::SafetyWindow { found_ms });
     }

@@ -18,7 +18,7 @@ use crate::{
     },
     rules::{
         external::{NO_SOAK, too_few_slots, unsupported},
-        modes::{Capabilities, Support},
+        modes::Operation,
     },
 };
 
@@ -35,8 +35,8 @@ pub(super) fn decide(
             super::decide_shared(state, name, ring, command)?,
         ))
     };
-    let needs = |support: fn(&Capabilities) -> Support| {
-        ring.mode().require(support)?;
+    let needs = |operation| {
+        state.require(&ring.config, operation)?;
         shared()
     };
     match command {
@@ -75,33 +75,23 @@ pub(super) fn decide(
         | RingCommand::AbortConversion { .. }
         | RingCommand::Repartition { .. }
         | RingCommand::BeginCutover { .. }
-        | RingCommand::AbortRepartition => needs(|capabilities| capabilities.conversions),
-        RingCommand::SetBalance { by, .. }
-            if ring.may_balance_stores(state)
-                && by.or(ring.balance.settings.by) == Some(Measure::Bytes) =>
-        {
-            shared()
+        | RingCommand::AbortRepartition => needs(Operation::Convert),
+        RingCommand::SetBalance { by, .. } => {
+            let by = by.or(ring.balance.settings.by).unwrap_or_default();
+            needs(Operation::Balance(by))
         }
         RingCommand::Balance { .. } if ring.balances_by_copying() => shared(),
-        RingCommand::SetBalance { .. } | RingCommand::Balance { .. } => {
-            needs(|capabilities| capabilities.balancing)
-        }
+        RingCommand::Balance { .. } => Err(ring.mode().refusal(Operation::Balance(Measure::Bytes))),
         RingCommand::SetLiveness { .. } | RingCommand::AutoRemove { .. } => {
-            needs(|capabilities| capabilities.failure_detection)
+            needs(Operation::FailureDetection)
         }
-        RingCommand::Maintain { .. }
-            if state.rules().extends_external_rings && ring.config.replication.rf > 1 =>
-        {
-            shared()
-        }
-        RingCommand::Maintain { .. } | RingCommand::Restart { .. } => {
-            needs(|capabilities| capabilities.single_maintenance)
-        }
+        RingCommand::Maintain { .. } => needs(Operation::Maintenance),
+        RingCommand::Restart { .. } => Err(ring.mode().refusal(Operation::Maintenance)),
         RingCommand::Rebuild { .. }
         | RingCommand::CancelRebuild { .. }
-        | RingCommand::FinishRebuild { .. } => needs(|capabilities| capabilities.rebuilds),
+        | RingCommand::FinishRebuild { .. } => needs(Operation::Rebuild),
         RingCommand::Requested { .. } | RingCommand::SetSelfService { .. } => {
-            needs(|capabilities| capabilities.self_service)
+            needs(Operation::SelfService)
         }
         RingCommand::Register(_)
         | RingCommand::SetEndpoint { .. }
@@ -232,7 +222,7 @@ fn extend(state: &State, ring: &RingState, mut decision: Decision) -> Decision {
         match event {
             Event::Founded { members, .. } => {
                 added.push(ExternalEvent::Bootstrapped.into());
-                if state.rules().extends_external_rings && ring.config.strategy.is_slots() {
+                if state.rules().warns_of_few_slots && ring.config.strategy.is_slots() {
                     let nodes = members
                         .iter()
                         .filter(|member| member.weight.get() > 0)
