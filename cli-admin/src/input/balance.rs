@@ -99,6 +99,16 @@ impl Measure {
     }
 }
 
+impl From<Measure> for annulus_membership::balance::Measure {
+    fn from(measure: Measure) -> Self {
+        match measure {
+            Measure::Requests => Self::Requests,
+            Measure::Bytes => Self::Bytes,
+            Measure::Keys => Self::Keys,
+        }
+    }
+}
+
 impl fmt::Display for Measure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

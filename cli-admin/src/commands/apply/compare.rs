@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use annulus_membership::{
-    LIVENESS_MS, Liveness, MIN_AUTO_REMOVE_MS, MIN_REASSIGN_MS, Mode as RingMode,
+    LIVENESS_MS, Liveness, MIN_AUTO_REMOVE_MS, MIN_REASSIGN_MS, Mode as RingMode, Operation,
 };
 use annulus_proto::v1::{self, ProjectedMember, planned_change::Change};
 use annulus_ring::{
@@ -181,7 +181,6 @@ impl Difference {
             Some(every),
             file.balance_every,
         );
-        let is_external = found.mode() == RingMode::External;
         let by = found.balance_by.unwrap_or_default();
         self.balance_by = self.changed(Action::Set, "balance_by", Some(by), file.balance_by);
         if new_mode.is_none() && new_every.is_none() && self.balance_by.is_none() {
@@ -190,22 +189,32 @@ impl Difference {
         let mode = new_mode.unwrap_or(mode);
         self.balance = Some((mode, new_every.unwrap_or(every)));
         // The servers would refuse these too, but only after the file's other changes have begun.
-        let is_cache = found.mode() == RingMode::Cache;
+        let kind = found.mode();
+        let supports = |by: Measure| {
+            kind.first_level(Operation::Balance(by.into()), rf)
+                .is_some()
+        };
+        let is_external = kind == RingMode::External;
         let warms_up = (file.warm_up.or(found.warm_up)).is_some_and(|limit| limit.0.is_some());
+        let lacks_warm_up = kind == RingMode::Cache && rf == 1 && !warms_up;
         if let Some(by @ (Measure::Bytes | Measure::Keys)) = self.balance_by
-            && !(is_external || (is_cache && rf == 1))
+            && !is_external
+            && !supports(by)
         {
-            let message = format!("balance_by = \"{by}\" needs a Redis ring with rf 1");
+            let rings = match by {
+                Measure::Bytes => "a Redis ring or an external ring",
+                _ => "a Redis ring",
+            };
+            let message = format!("balance_by = \"{by}\" needs {rings} with rf 1");
             return Err(Failure::rejected("CannotBalance", &message, CORRECT_FILE));
         }
         let needs = match mode {
-            _ if is_external && (rf > 1 || self.balance_by.unwrap_or(by) != Measure::Bytes) => {
+            _ if is_external && !supports(self.balance_by.unwrap_or(by)) => {
                 "balance_by = \"bytes\" and rf 1 on an external ring".to_owned()
             }
             Mode::Off => return Ok(()),
             _ if layout != Strategy::Slots.name() => format!("the slots layout, not {layout}"),
-            _ if is_external || (is_cache && warms_up) => return Ok(()),
-            _ if rf == 1 && !found.is_exclusive() => {
+            _ if !is_external && (lacks_warm_up || !supports(Measure::Requests)) => {
                 "an rf above 1, a cache with a warm-up, or an exclusive ring".to_owned()
             }
             _ => return Ok(()),

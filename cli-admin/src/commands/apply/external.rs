@@ -1,9 +1,9 @@
 //! Compares a ring file with what an external ring supports and has declared.
 
-use annulus_ring::{RingKind, Strategy};
+use annulus_ring::RingKind;
 use std::collections::BTreeMap;
 
-use annulus_membership::DEFAULT_WEIGHT;
+use annulus_membership::{DEFAULT_WEIGHT, Mode, Operation};
 use annulus_proto::v1::DeclareNodeRequest;
 
 use super::file::{Member, RingFile};
@@ -97,14 +97,17 @@ fn declaration(
 
 /// The servers would refuse these too, but only after the file's other changes have begun.
 fn check_settings(file: &RingFile) -> Result {
+    let has_layout = |name: &str| {
+        let layout = name.parse().ok().map(Operation::Layout);
+        let rf = file.rf.unwrap_or(1);
+        layout.is_some_and(|layout| Mode::External.first_level(layout, rf).is_some())
+    };
     let unsupported = [
         ("exclusive", file.is_exclusive()),
         ("kind", file.kind() == Some(RingKind::Cache)),
         (
             "layout",
-            file.layout.as_ref().is_some_and(|one| {
-                one != Strategy::Slots.name() && one != Strategy::Tokens { count: 1 }.name()
-            }),
+            file.layout.as_deref().is_some_and(|name| !has_layout(name)),
         ),
         (
             "safety_window",

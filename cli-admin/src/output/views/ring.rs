@@ -1,7 +1,7 @@
 //! The view of a ring and its settings.
 
 use super::{Health, Liveness, NodeState};
-use annulus_membership::Mode;
+use annulus_membership::{Mode, Operation};
 use std::io::{self, Write};
 
 use annulus_membership::condition::Code;
@@ -205,7 +205,8 @@ impl RingView {
     /// Whether the ring can refill a node that has lost its disk. A cache starts cold instead.
     #[must_use]
     pub fn can_rebuild(&self) -> bool {
-        self.rf > 1 || self.mode() == Mode::Cache
+        let rf = u8::try_from(self.rf).unwrap_or(u8::MAX);
+        self.mode().first_level(Operation::Rebuild, rf).is_some()
     }
 
     /// Whether to advise a rebuild of `node`, which is down. While slots are stopped or replicas are old, its
