@@ -23,6 +23,7 @@ mod full_reports;
 mod health;
 mod initialization;
 mod json;
+mod kinds;
 mod largest_ring;
 mod lineage;
 mod monitoring;
