@@ -143,7 +143,7 @@ fn raw_reads(path: &Path) -> Vec<String> {
             "policy().kind",
         ]
         .iter()
-        .any(|it| line.contains(it))
+        .any(|read| line.contains(read))
     };
     code.lines()
         .filter(is_raw)
@@ -154,11 +154,10 @@ fn raw_reads(path: &Path) -> Vec<String> {
 #[test]
 fn only_the_table_reads_the_stored_kind_fields() {
     let folders = ["crates/membership/src", "control-plane/src", "agent/src"];
-    let all = Vec::from_iter(
-        folders
-            .iter()
-            .flat_map(|folder| raw_reads(&Path::new(ROOT).join(folder))),
-    );
+    let all: Vec<_> = folders
+        .iter()
+        .flat_map(|folder| raw_reads(&Path::new(ROOT).join(folder)))
+        .collect();
     let (table, others): (Vec<_>, Vec<_>) = all
         .iter()
         .partition(|line| line.contains("rules/modes.rs") || line.contains("types/policy.rs"));
