@@ -30,7 +30,7 @@ fn critical_codes(path: &Path) -> BTreeSet<String> {
     if let Ok(entries) = fs::read_dir(path) {
         let paths = entries.map(|entry| entry.expect("an entry").path());
         return paths
-            .filter(|path| !path.ends_with("tests.rs"))
+            .filter(|path| !path.ends_with("tests.rs") && !path.ends_with("codes.toml"))
             .flat_map(|path| critical_codes(&path))
             .collect();
     }
