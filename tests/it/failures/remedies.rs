@@ -79,6 +79,10 @@ async fn a_lost_disk_is_rebuilt(kind: Kind) {
     std::fs::remove_dir_all(&ring.cluster.nodes["n3"].data_dir).expect("a directory");
     let advice = ring.finding("node_down", &["n3"]).await;
     ring.add("n3").await;
+    if kind != Kind::Durable {
+        ring.finding("slots_unavailable", &["refuses node n3"])
+            .await;
+    }
     ring.follow(&advice, "node rebuild").await;
     ring.becomes_healthy().await;
 }

@@ -157,6 +157,9 @@ fn restore_replicas(ring: &RingView, replicas: &[&NodeView]) -> String {
         .any(|node| node.is_away || node.down && node.maintenance_left_ms.is_some())
     {
         FINISH_MAINTENANCE.to_owned()
+    } else if let Some(node) = replicas.iter().find(|node| is_refused(ring, &node.node)) {
+        let name = &node.node;
+        format!("the leader refuses node {name}; follow the `node_refused` finding")
     } else if ring.exclusive {
         "fix the cause that `annulus status RING` reports for each failing service. As a last resort, restart the \
          service or run `annulus node remove RING NODE --dead`; both lose the state in its memory"
@@ -164,6 +167,10 @@ fn restore_replicas(ring: &RingView, replicas: &[&NodeView]) -> String {
     } else {
         "the nodes are running; resolve the findings about their disks, data and network".to_owned()
     }
+}
+
+fn is_refused(ring: &RingView, node: &str) -> bool {
+    ring.condition(Code::NodeRefused, node).is_some()
 }
 
 /// Whether some replicas hold outdated data while some slots lack a working owner to repair them from.
@@ -270,7 +277,11 @@ fn advice(ring: &RingView, snapshot: Option<&Snapshot>, code: Code, one: &Condit
         }
         Code::DiskFull | Code::DiskLow | Code::AwaitingSpace => MAKE_ROOM,
         Code::NoWriteQuorum => return unblock(&[one]),
-        Code::OwnerDown if ring.mode().capabilities().recovers_lost_servers && ring.rf == 1 => {
+        Code::OwnerDown
+            if ring.mode().capabilities().recovers_lost_servers
+                && ring.rf == 1
+                && !is_refused(ring, node) =>
+        {
             return unblock(&[one]).with_code("failover_blocked").with_message(format!(
                 "{} slot(s) may take no writes: their only node {node} is down. If it is a Redis server and just its \
                  agent has stopped, it still serves them, but is not monitored",

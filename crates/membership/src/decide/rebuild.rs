@@ -20,9 +20,13 @@ pub(super) fn allow(
     }
     stopped.map_or(Ok(()), checked_reason)?;
     check_rebuild(ring, member, stopped.is_some())?;
+    let result = match ring.config.replication.rf {
+        1 => "starts again without its entries",
+        _ => "is rebuilt from the other replicas",
+    };
     let note = format!(
-        "{node} is rebuilt from the other replicas when it connects with an empty directory; if its \
-         old directory connects first, nothing changes"
+        "{node} {result} when it connects with an empty directory; if its old directory connects \
+         first, nothing changes"
     );
     Ok(Decision {
         events: set_lost(node, true),
