@@ -330,3 +330,20 @@ async fn a_refusal_says_which_external_rings_support_the_operation() {
         assert!(status.message().contains("a soak"), "{status:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_measure_recommends_requests_only_where_they_are_accepted() {
+    let cluster = server_at(FeatureLevel::NEWEST.0).await;
+    for (ring, kind, advice) in [
+        ("single", (Mode::Durable, 1), "use more replicas"),
+        ("durable", (Mode::Durable, 3), "use `--by requests`"),
+        ("cache", (Mode::Cache, 3), "use `--by requests`"),
+        ("exclusive", (Mode::Exclusive, 1), "use `--by requests`"),
+    ] {
+        let by_bytes = Operation::Balance(Measure::Bytes);
+        let result = attempt(&cluster, cluster.admin(1), ring, kind, by_bytes).await;
+        let status = result.unwrap_err();
+        assert_eq!(cause(&status).0, "CannotBalance");
+        assert!(status.message().contains(advice), "{ring}: {status:?}");
+    }
+}
