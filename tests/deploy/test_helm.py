@@ -15,7 +15,7 @@ class Values(unittest.TestCase):
         values = "--set=insecure=true,podMonitor.enabled=true,podMonitor.labels.a=b"
         values += ",rings.User_data.zones.1=2"
         values += ",rings.c.zones.a=1,rings.c.redis.passwordSecretName=p"
-        values += ",movers.s.tables=t,movers.E_1.exec={program}"
+        values += ",movers.s.tables=a=b,movers.E_1.exec={program}"
         run("helm", "lint", "--strict", CHART, IMAGE, values)
         self.assertIn("kind: PodMonitor", run("helm", "template", CHART, IMAGE, values))
 
@@ -81,6 +81,7 @@ class Values(unittest.TestCase):
             "movers.s.replicas=2,tls.secretName=s": "movers.s.tlsSecretName",
             "movers.s.tlsSecretName=s": "tls.secretName",
             "movers.s.tables=t,movers.s.exec={program}": "not both",
+            "movers.s.tables=tables.toml": "--set-file",
             "movers.s.exec=program": "exec",
             "movers.s.table=t": "table",
             "movers.s.replicas=2,rings.s.zones.mover=1": "both need StatefulSet",

@@ -109,7 +109,7 @@ movers: {}
 #    replicas: 2
 #    # Test the stores' ports, so that an alert fires when a store dies; see docs/external/operate.md.
 #    probeStores: true
-#    # More flags of the mover, such as --throttle=50MB. Kubernetes kills a stopping mover after 35 s.
+#    # More flags of the mover, such as --lease=20s. Kubernetes kills a stopping mover after 35 s.
 #    extraArgs: []
 #    resources: {requests: {cpu: 250m, memory: 256Mi}}
 #    nodeSelector: {}

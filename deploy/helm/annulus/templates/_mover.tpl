@@ -7,6 +7,9 @@
 {{- if and $mover.tables $mover.exec }}
 {{- fail (printf "set movers.%s.tables for PostgreSQL or movers.%s.exec for your own program, not both" $name $name) }}
 {{- end }}
+{{- if and $mover.tables (not (contains "=" $mover.tables)) }}
+{{- fail (printf "movers.%s.tables must be the text of the tables file, not its name; pass it with --set-file" $name) }}
+{{- end }}
 {{- $set := include "annulus.append" (list (include "annulus.name" $root) $name "mover") }}
 {{- if gt (len $set) 52 }}
 {{- fail (printf "movers.%s: the StatefulSet name %s exceeds 52 characters; shorten the release or ring name" $name $set) }}
