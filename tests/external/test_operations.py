@@ -222,6 +222,22 @@ class KeyValueTest(PageCase):
             "change list users",
         )
 
+    def test_curl_joins_and_drains_nodes_and_reads_the_ring(self) -> None:
+        self.start_ring()
+        self.start_nodes(4)
+        blocks = re.findall(r"```sh\n(.*?)```", page("operations/scripting"), re.DOTALL)
+        _, api, join_and_drain, _, read, _ = blocks
+        api = api.replace("127.0.0.1:7001", self.endpoints)
+        for script, lines in [
+            (join_and_drain, shown_under("operations/scripting", "Join and drain")),
+            (read, shown_under("operations/scripting", "Read and follow a ring")),
+        ]:
+            output = self.execute(["env", "no_proxy=*", "bash", "-c", api + script])
+            # The order of a slot's replicas depends on the slot count.
+            assert_output(
+                lines, output, lambda line: re.sub(r"( n[234]){3}$", " #", mask(line))
+            )
+
     def test_a_dead_node_is_reported_rebuilt_and_replaced(self) -> None:
         self.start_ring(servers=3)
         lines = shown_under("operations/health", "Check a cluster")

@@ -12,7 +12,18 @@ OUTPUT_TIMEOUT = 40
 # The unit of a size or a time depends on the value. The 1 in `n1` is no number.
 NUMBER = r"\b\d+(?:[,.]\d+)*(?: (?:B|KiB|MiB|ms|s)\b)?"
 # The languages of blocks that the reader types or saves. Any other block is output.
-INPUT = {"sh", "toml", "csv", "ini", "sql", "yaml", "json", "python", "redis"}
+INPUT = {
+    "sh",
+    "toml",
+    "csv",
+    "ini",
+    "sql",
+    "yaml",
+    "json",
+    "python",
+    "redis",
+    "dockerfile",
+}
 
 Mask = Callable[[str], str]
 
