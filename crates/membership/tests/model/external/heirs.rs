@@ -153,13 +153,17 @@ fn evening_out_ends_without_a_failing_follower_and_says_so() {
 
 #[test]
 fn the_end_of_a_maintenance_cancels_its_failing_handovers() {
-    let mut world = World::serving(3, 3);
-    let (owner, heir) = (id("n0"), id("n1"));
-    world.maintain(&owner, true).unwrap();
-    work_without(&mut world, &heir, Task::CatchUp, 10);
-    assert!(world.sentences(Code::MoveFailing).contains("new owner n1"));
-    world.maintain(&owner, false).unwrap();
-    assert_eq!(world.sentences(Code::MoveFailing), "", "NEVER-STUCK");
-    work_without(&mut world, &heir, Task::CatchUp, 10);
-    assert_eq!(world.ring().external.handovers().count(), 0);
+    // After ten rounds, the handovers have also used up their attempts, which cancels them anyway.
+    for rounds in [3, 10] {
+        let mut world = World::serving(3, 3);
+        let (owner, heir) = (id("n0"), id("n1"));
+        world.maintain(&owner, true).unwrap();
+        work_without(&mut world, &heir, Task::CatchUp, rounds);
+        assert!(world.sentences(Code::MoveFailing).contains("new owner n1"));
+        world.maintain(&owner, false).unwrap();
+        let failing = world.sentences(Code::MoveFailing);
+        assert_eq!(failing, "", "NEVER-STUCK: {rounds} rounds");
+        work_without(&mut world, &heir, Task::CatchUp, 10);
+        assert_eq!(world.ring().external.handovers().count(), 0);
+    }
 }
