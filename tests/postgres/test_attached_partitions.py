@@ -126,6 +126,14 @@ class AttachedPartitions(PostgresCase):
             self.move(self.source, self.target, [0])
         self.refuse_deletion(self.source, self.target)
 
+    def test_a_reload_that_ends_after_the_fence_keeps_its_rows(self) -> None:
+        self.start()
+        with self.slow_reload(self.source):
+            for name in "copy", "catch_up", "fence":
+                self.step(name)
+        self.step("activate")
+        self.refuse_deletion(self.source, self.target)
+
     def test_a_canceled_copy_keeps_the_rows_of_a_reloaded_partition(self) -> None:
         self.start()
         with self.slow_reload(self.target):
