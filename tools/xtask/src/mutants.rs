@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeSet,
     fs,
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
 };
 
@@ -12,6 +13,8 @@ use crate::run::{Cargo, check, git, root, step, target};
 
 /// The `Target` of a Python test.
 const PYTEST: &str = "pytest";
+/// Git ignores the Node.js client's dependencies, but the Python tests that drive that client need them in the copy.
+const NODE_MODULES: &str = "clients/node/node_modules";
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Mutant {
@@ -88,10 +91,12 @@ pub fn run(only: &[String], check_only: bool) -> Result<()> {
         return Ok(());
     }
 
+    let copy = copy_workspace(&root)?;
     if mutants.iter().any(|mutant| mutant.test.target == PYTEST) {
         check("python_tools").run()?;
+        symlink(root.join(NODE_MODULES), copy.join(NODE_MODULES))
+            .with_context(|| format!("link {NODE_MODULES}"))?;
     }
-    let copy = copy_workspace(&root)?;
     let mut broken = BTreeSet::new();
     for test in mutants
         .iter()
