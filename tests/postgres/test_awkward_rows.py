@@ -187,8 +187,10 @@ class AwkwardRows(PostgresCase):
         self,
     ) -> None:
         fill = "INSERT INTO {} SELECT {}, n FROM generate_series(1, 4000) n"
+        # Only the mover may update the statistics.
+        body = f"({KEY}) WITH (autovacuum_enabled = off)"
         self.start(
-            f"CREATE TABLE few ({KEY}); CREATE TABLE many ({KEY})",
+            f"CREATE TABLE few {body}; CREATE TABLE many {body}",
             f"{fill.format('few', 'sign(n / 200)')}; {fill.format('many', 'sign(n / 30) * (4 * (n / 30) + 1)')}",
             "few",
             "many",
