@@ -194,6 +194,9 @@ async fn bad_json_is_refused_by_name_and_changes_nothing() {
         ("{\0}\0", "UTF-8"),
         (r#"{"ring": "r", "slot_bits": "four"}"#, "slot_bits: "),
         (r#"{"ring": "r", "rf": -1}"#, "rf: "),
+        (r#"{"ring": "r", "seed": -1}"#, "seed: "),
+        (r#"{"ring": "r", "seed": {"a": 1}}"#, "seed: "),
+        (r#"{"ring": "r", "warm_up": [true, null]}"#, "warm_up: "),
         (r#"{"ring": "r", "request_id": "?"}"#, "request_id: "),
         (r#"{"ring": "r", "external": "yes"}"#, "external: "),
         (r#"{"ring": "r""#, "line 1 column 12"),
@@ -214,6 +217,67 @@ async fn bad_json_is_refused_by_name_and_changes_nothing() {
     )
     .await
     .ok();
+}
+
+#[tokio::test]
+async fn a_field_that_is_set_twice_is_refused_at_any_depth() {
+    let (servers, _dir) = cluster(1, |_| {}).await;
+    for (path, body, named) in [
+        (
+            CREATE,
+            r#"{"ring": "r", "kind": "cache", "warm_up": {"limit_ms": 9000, "limitMs": 8000}}"#,
+            "'limitMs' is set twice",
+        ),
+        (
+            "/annulus.v1.Admin/InitCluster",
+            r#"{"servers": [{"id": 1}, {"id": 2, "id": 3}]}"#,
+            "'id' is set twice",
+        ),
+    ] {
+        let reply = send(&servers[0], &post(path, &[], body.as_bytes())).await;
+        assert!(reply.message().contains(named), "{body}: {reply:?}");
+        assert_eq!((reply.status, reply.reason()), (400, "BadField"), "{body}");
+    }
+    assert_no_rings(&servers[0]).await;
+}
+
+#[tokio::test]
+async fn an_integer_is_stored_exactly_or_refused() {
+    let (servers, _dir) = cluster(1, |_| {}).await;
+    let server = &servers[0];
+    let request = |ring: &str, fields: String| {
+        let body = format!(r#"{{"ring": "{ring}", {fields}}}"#);
+        post(CREATE, &[], body.as_bytes())
+    };
+    for number in [
+        "9007199254740991.0",
+        "9007199254740993.0",
+        "1.2345678901234567891e19",
+        "18446744073709551616",
+    ] {
+        for (name, fields) in [
+            ("'seed'", format!(r#""seed": {number}"#)),
+            (
+                "'limit_ms'",
+                format!(r#""warm_up": {{"limit_ms": {number}}}"#),
+            ),
+        ] {
+            let reply = send(server, &request("r", fields)).await;
+            assert_eq!(reply.status, 400, "{number}: {reply:?}");
+            assert!(reply.message().contains(name), "{number}: {reply:?}");
+        }
+    }
+    assert_no_rings(server).await;
+    for (ring, number, stored) in [
+        ("a", "18446744073709551615", "18446744073709551615"),
+        ("b", r#""9007199254740993""#, "9007199254740993"),
+        ("c", "1e3", "1000"),
+    ] {
+        let created = send(server, &request(ring, format!(r#""seed": {number}"#))).await;
+        created.ok();
+        let status = call(server, "Admin/GetRing", json!({"ring": ring})).await;
+        assert_eq!(status.ok()["seed"], stored);
+    }
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@
 mod body;
 mod browsers;
 mod error;
+mod lossless;
 mod methods;
 mod parse;
 

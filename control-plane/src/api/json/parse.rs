@@ -1,10 +1,10 @@
 //! Reads a request's JSON, and says what is wrong with it.
 
-use std::{collections::HashSet, fmt};
-
-use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor};
-use serde::de::{self, Deserializer as _, IgnoredAny, MapAccess, Visitor};
+use prost_reflect::{DynamicMessage, Kind, MessageDescriptor};
+use serde::Deserializer as _;
 use serde_path_to_error::{Path, Segment, Track};
+
+use super::lossless::{LosslessMessage, field};
 
 pub(super) fn parse(descriptor: &MessageDescriptor, json: &[u8]) -> Result<DynamicMessage, String> {
     // ASCII text in UTF-16 is also valid UTF-8, but JSON has no zero bytes.
@@ -16,10 +16,14 @@ pub(super) fn parse(descriptor: &MessageDescriptor, json: &[u8]) -> Result<Dynam
     let text = text.trim_start_matches('\u{feff}');
 
     let mut outline = serde_json::Deserializer::from_str(text);
-    let checked = outline.deserialize_map(EachFieldOnce(descriptor));
-    checked
-        .and_then(|()| outline.end())
-        .map_err(|error| format!("the request is not one valid JSON object: {error}"))?;
+    let checked = outline.deserialize_map(LosslessMessage(descriptor));
+    checked.and_then(|()| outline.end()).map_err(|error| {
+        if error.is_data() {
+            error.to_string()
+        } else {
+            format!("the request is not one valid JSON object: {error}")
+        }
+    })?;
 
     let (mut values, mut track) = (serde_json::Deserializer::from_str(text), Track::new());
     let tracked = serde_path_to_error::Deserializer::new(&mut values, &mut track);
@@ -32,12 +36,6 @@ pub(super) fn parse(descriptor: &MessageDescriptor, json: &[u8]) -> Result<Dynam
             None => format!("{error}; {expected}"),
         }
     })
-}
-
-fn field(message: &MessageDescriptor, name: &str) -> Option<FieldDescriptor> {
-    message
-        .get_field_by_json_name(name)
-        .or_else(|| message.get_field_by_name(name))
 }
 
 /// Describes the values that the last known field of `path` takes.
@@ -67,28 +65,5 @@ fn expected_at(request: &MessageDescriptor, path: &Path) -> String {
         }
         Kind::Bytes => "expected Base64".to_owned(),
         scalar => format!("the type is {scalar:?}"),
-    }
-}
-
-/// Refuses a request that sets one of its fields twice. `prost-reflect` would keep the last value.
-struct EachFieldOnce<'a>(&'a MessageDescriptor);
-
-impl<'de> Visitor<'de> for EachFieldOnce<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let mut seen = HashSet::new();
-        while let Some((name, IgnoredAny)) = map.next_entry::<String, _>()? {
-            if field(self.0, &name).is_some_and(|field| !seen.insert(field.number())) {
-                return Err(de::Error::custom(format!(
-                    "the field '{name}' is set twice"
-                )));
-            }
-        }
-        Ok(())
     }
 }
