@@ -1,4 +1,4 @@
-# From the repository root: docker build -f deploy/container/Dockerfile -t annulus:0.6.0 .
+# From the repository root: docker build -f deploy/container/Dockerfile -t annulus:0.7.0 .
 # To use a binary that you already have, add --build-context build=DIRECTORY, where DIRECTORY holds `annulus`.
 
 FROM docker.io/library/rust:1.95.0-slim-bookworm AS build
