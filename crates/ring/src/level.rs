@@ -16,7 +16,7 @@ impl FeatureLevel {
     /// The level of version 0.1.0, and of any data that names no level.
     pub const FIRST: Self = Self(1);
     /// The highest level that this build supports.
-    pub const NEWEST: Self = Self(7);
+    pub const NEWEST: Self = Self(8);
 
     /// Reads a protobuf field, which version 0.1.0 leaves at 0.
     #[must_use]

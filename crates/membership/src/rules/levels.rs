@@ -273,7 +273,7 @@ const LEVEL_6: Rules = Rules {
     recovery_reason: recovered,
     ..LEVEL_5
 };
-/// Not released yet.
+/// Released in 0.6.0. Do not edit.
 const LEVEL_7: Rules = Rules {
     keeps_finished_slots: true,
     hashes_binary_tables: true,
@@ -283,9 +283,11 @@ const LEVEL_7: Rules = Rules {
     passes_over_heirs: true,
     ..LEVEL_6
 };
+/// Not released yet.
+const LEVEL_8: Rules = LEVEL_7;
 
 const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [
-    LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7,
+    LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7, LEVEL_8,
 ];
 
 const _: () = assert!(
