@@ -4,6 +4,7 @@ mod backoff;
 mod checksum;
 pub mod clock;
 mod file;
+mod host;
 mod limited;
 mod number;
 #[cfg(target_os = "linux")]
@@ -14,6 +15,7 @@ mod text;
 pub use backoff::Backoff;
 pub use checksum::{fails_checksum, with_checksum};
 pub use file::{drop_unwritten, sync_directory, write_atomically};
+pub use host::is_own_address;
 pub use limited::{read_file_limited, read_limited};
 pub use number::grouped;
 pub use suggest::nearest_key;
