@@ -426,6 +426,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::MaintenanceTime { .. }
         | Rejection::BadSlots { .. }
         | Rejection::BadReason { .. }
+        | Rejection::RequestIdReused
         | Rejection::BadTask { .. }
         | Rejection::BadMap { .. }
         | Rejection::EmptyPlan

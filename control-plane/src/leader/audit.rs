@@ -89,7 +89,7 @@ pub(super) fn automatic(context: &Context, command: Command) -> Command {
         ring: Some(ring.clone()),
         details,
         reason,
-        request_id: None,
+        ..Action::default()
     };
     command.audited(action)
 }
@@ -125,7 +125,7 @@ pub(super) fn spare(ring: &RingName, node: &NodeId, change: ChangeId) -> Command
         ring: Some(ring.clone()),
         details: format!("node={node} change_id={change}"),
         reason: "the node returned before its slots were reassigned".to_owned(),
-        request_id: None,
+        ..Action::default()
     };
     let (ring, command) = (ring.clone(), RingCommand::Abort { change });
     Command::Ring { ring, command }.audited(action)

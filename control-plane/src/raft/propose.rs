@@ -218,7 +218,10 @@ fn affects_all_slots(command: &Command) -> bool {
 /// Validates a request and builds its log entry. `Err` holds the result if nothing is to be appended.
 fn prepare(node: &Node, request: Request) -> Result<LogEntry, Attempt> {
     let (answer, checked) = node.shared().read(|state, _| {
-        let answer = request.request_id.and_then(|id| state.answer(id).cloned());
+        let digest = request.command.request_digest();
+        let answer = request
+            .request_id
+            .and_then(|id| state.answer_to(id, digest));
         (answer, state.check(&request))
     });
     if let Some(outcome) = answer {

@@ -542,3 +542,59 @@ async fn json_calls_share_their_identitys_limits_with_grpc() {
         .unwrap_err();
     assert!(refused.message().contains("bytes in flight"), "{refused}");
 }
+
+/// One server with the external ring `r`, whose members are `a` and `b`.
+async fn external_ring() -> (Server, tempfile::TempDir) {
+    let (mut servers, dir) = cluster(1, |_| {}).await;
+    let server = servers.remove(0);
+    let ring = json!({"ring": "r", "external": true, "slotBits": 4});
+    call(&server, "Admin/CreateRing", ring).await.ok();
+    for node in ["a", "b"] {
+        let node =
+            json!({"ring": "r", "node": node, "address": format!("{node}.example:1"), "zone": "z"});
+        call(&server, "Admin/DeclareNode", node).await.ok();
+    }
+    call(&server, "Admin/FoundRing", json!({"ring": "r"}))
+        .await
+        .ok();
+    (server, dir)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_id_that_is_reused_for_another_request_is_refused() {
+    let (server, _dir) = external_ring().await;
+    let with_id = async |method: &str, id: &str, mut fields: Value| {
+        fields["ring"] = json!("r");
+        fields["request_id"] = json!(format!("AAAAAAAAAAAAAAAAAAAA{id}=="));
+        call(&server, method, fields).await
+    };
+    let hold = json!({"reason": "one"});
+    let first = with_id("Admin/HoldRing", "AQ", hold.clone()).await.ok();
+    for (method, fields) in [
+        ("Admin/HoldRing", json!({"reason": "two"})),
+        ("Admin/PauseRing", hold.clone()),
+        ("Admin/DrainNode", json!({"node": "a"})),
+        ("Admin/FoundRing", json!({})),
+        ("Admin/ConvertRing", json!({"double": true})),
+        ("Admin/AdoptRing", json!({})),
+        (
+            "Admin/MakePlan",
+            json!({"changes": [{"drain": {"node": "a"}}]}),
+        ),
+        ("Mover/ClaimTask", json!({})),
+    ] {
+        let reply = with_id(method, "AQ", fields).await;
+        assert_eq!(reply.reason(), "RequestIdReused", "{method}: {reply:?}");
+    }
+    let again = with_id("Admin/HoldRing", "AQ", hold).await.ok();
+    assert_eq!(again["epoch"], first["epoch"]);
+
+    let claim = async |fields| with_id("Mover/ClaimTask", "Ag", fields).await;
+    let task = claim(json!({"mover": "m1", "wait_ms": 4000})).await.ok()["task"].clone();
+    assert!(task.is_object(), "{task}");
+    assert_eq!(claim(json!({"mover": "m1"})).await.ok()["task"], task);
+    assert_eq!(
+        claim(json!({"mover": "m2"})).await.reason(),
+        "RequestIdReused"
+    );
+}

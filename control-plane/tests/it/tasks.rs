@@ -138,6 +138,17 @@ async fn hedged_and_repeated_attempts_run_a_task_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_task_keeps_its_request_id_from_other_requests() {
+    let (mut fixture, agent) = Fixture::start(0).await;
+    let attempt = fixture.attempt();
+    answer(&agent, 0, Some(true)).await;
+    attempt.await.unwrap().unwrap();
+    fixture.request.task = v1::NodeTask::ClearDamage.into();
+    assert_eq!(failure(fixture.attempt()).await, "RequestIdReused");
+    assert_eq!(agent.wait("its tasks", |_| true).await.tasks.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_attempt_of_a_refused_task_does_not_run() {
     let (mut fixture, agent) = Fixture::start(0).await;
     let first = fixture.attempt();

@@ -5,7 +5,8 @@ use tonic::{Request, Response, Status};
 
 use super::{
     Admin, access, audit, backup, balance, change, cluster, decoded_snapshot, explain, external,
-    node, plan, recovery, repartition, ring, risk, self_service, servers, task, upgrade, verify,
+    node, plan, recovery, repartition, request_ids::unless_reused, ring, risk, self_service,
+    servers, task, upgrade, verify,
 };
 use crate::api::forwarding::Call;
 
@@ -50,7 +51,8 @@ macro_rules! service {
                 request: Request<v1::$change_in>,
             ) -> Reply<v1::$change_out> {
                 let call = &audit::call(&self.context, stringify!($change_rpc), &request)?;
-                match $change(self, call, request.into_inner()).await {
+                let handler = Box::pin($change(self, call, request.into_inner()));
+                match unless_reused(&self.context, call, handler).await {
                     Ok(response) => Ok(Response::new(response)),
                     Err(error) => Err(super::earlier::failed(&self.context, call, error).await),
                 }
@@ -64,7 +66,9 @@ macro_rules! service {
                 let request = request.into_inner();
                 let command = $decode(&request)?;
                 let accept = [$(request.$accept)?].contains(&true);
-                match self.change(call, &request.request_id, &request.ring, command, accept).await {
+                let (id, ring) = (&request.request_id, &request.ring);
+                let handler = Box::pin(self.change(call, id, ring, command, accept));
+                match unless_reused(&self.context, call, handler).await {
                     Ok(response) => Ok(Response::new(response)),
                     Err(error) => Err(super::earlier::failed(&self.context, call, error).await),
                 }

@@ -43,7 +43,7 @@ use annulus_ring::{Checksum, FeatureLevel, RingName};
 use crate::{
     model::{
         Command, Decision, Effect, Entry, Event, MAX_RINGS, MAX_TICK_MS, Outcome, Rejection,
-        Request, RequestId, RingCommand, RingConfig, RingState, SLOT_BITS, State,
+        Request, RequestDigest, RequestId, RingCommand, RingConfig, RingState, SLOT_BITS, State,
         external::ExternalCommand,
     },
     rules::{exclusive, window},
@@ -62,9 +62,10 @@ impl State {
     /// [`State::note_checksum`] before it applies the next entry.
     pub fn apply(&mut self, entry: &Entry) -> Effect {
         self.wall_ms = self.time_of(entry);
-        if let Some(known) = entry.request_id.and_then(|id| self.answer(id)) {
+        let digest: Option<RequestDigest> = entry.command.request_digest();
+        if let Some(outcome) = entry.request_id.and_then(|id| self.answer_to(id, digest)) {
             return Effect {
-                outcome: known.clone(),
+                outcome,
                 published: None,
             };
         }
@@ -76,7 +77,7 @@ impl State {
             Err(rejection) => (Outcome::Rejected(rejection), None),
         };
         if let Some(id) = entry.request_id {
-            self.remember(id, outcome.clone());
+            self.remember(id, outcome.clone(), digest);
         }
         Effect { outcome, published }
     }
@@ -92,7 +93,27 @@ impl State {
     /// The cached outcome of a request, unless it has been evicted.
     #[must_use]
     pub fn answer(&self, id: RequestId) -> Option<&Outcome> {
-        self.answers.get(id)
+        self.answers.get(id).map(|answer| &answer.2)
+    }
+
+    /// The outcome of a request whose ID is already in use: the cached one for a retry, and otherwise a rejection.
+    #[must_use]
+    pub fn answer_to(&self, id: RequestId, digest: Option<RequestDigest>) -> Option<Outcome> {
+        match digest.map(|digest| self.check_request_id(id, digest)) {
+            Some(Err(rejection)) => Some(Outcome::Rejected(rejection)),
+            _ => self.answer(id).cloned(),
+        }
+    }
+
+    /// Checks that `id` does not belong to a request with another digest.
+    ///
+    /// # Errors
+    /// [`Rejection::RequestIdReused`].
+    pub fn check_request_id(&self, id: RequestId, digest: RequestDigest) -> Result<(), Rejection> {
+        match self.answers.get(id).and_then(|answer| answer.3) {
+            Some(first) if first != digest => Err(Rejection::RequestIdReused),
+            _ => Ok(()),
+        }
     }
 
     /// Records the checksum of the snapshot that was just published.

@@ -14,8 +14,8 @@ mod transition;
 use annulus_ring::{Epoch, RingName};
 
 use crate::model::{
-    ANSWER_AGE_MS, Applied, Command, Decision, Event, MAX_ANSWERS, Maintenance, Outcome, RequestId,
-    State, applied, audit::Verdict,
+    ANSWER_AGE_MS, Applied, Command, Decision, Event, MAX_ANSWERS, Maintenance, Outcome,
+    RequestDigest, RequestId, State, answers::Answer, applied, audit::Verdict,
 };
 
 impl State {
@@ -138,9 +138,15 @@ impl State {
     }
 
     /// Caches a request's outcome, and evicts outcomes that exceed the age or count limit.
-    pub(crate) fn remember(&mut self, id: RequestId, outcome: Outcome) {
-        self.answers.push((self.ring_time_ms, id, outcome));
-        while let Some(&(given_ms, ..)) = self.answers.queue().get(0) {
+    pub(crate) fn remember(
+        &mut self,
+        id: RequestId,
+        outcome: Outcome,
+        digest: Option<RequestDigest>,
+    ) {
+        self.answers
+            .push(Answer(self.ring_time_ms, id, outcome, digest));
+        while let Some(&Answer(given_ms, ..)) = self.answers.queue().get(0) {
             let old = self.ring_time_ms.saturating_sub(given_ms) > ANSWER_AGE_MS;
             if !old && self.answers.len() <= MAX_ANSWERS {
                 break;

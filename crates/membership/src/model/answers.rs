@@ -5,14 +5,20 @@ use std::{collections::BTreeMap, sync::OnceLock};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::queue::Queue;
-use crate::model::{Outcome, RequestId};
+use crate::model::{Outcome, RequestDigest, RequestId};
 
-/// The ring time at which a request was applied, its ID and its outcome.
-pub(crate) type Answer = (u64, RequestId, Outcome);
+/// The ring time at which a request was applied, its ID, its outcome and, from feature level 8, its digest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Answer(
+    pub(crate) u64,
+    pub(crate) RequestId,
+    pub(crate) Outcome,
+    #[serde(default, skip_serializing_if = "Option::is_none")] pub(crate) Option<RequestDigest>,
+);
 
 /// A cache of outcomes by request ID that evicts the oldest first; see [`crate::MAX_ANSWERS`].
 ///
-/// It is serialized compactly as `[[ring time, id, outcome], ..]`, oldest first, because it is most of a
+/// It is serialized compactly as `[[ring time, id, outcome, digest], ..]`, oldest first, because it is most of a
 /// small cluster's state.
 #[derive(Debug, Default)]
 pub struct Answers {
@@ -38,15 +44,14 @@ impl Answers {
 
     fn index(&self) -> &BTreeMap<RequestId, u64> {
         self.index.get_or_init(|| {
-            let ids = self.queue.iter().map(|(_, id, _)| *id);
+            let ids = self.queue.iter().map(|Answer(_, id, ..)| *id);
             ids.zip(self.evicted..).collect()
         })
     }
 
-    pub(crate) fn get(&self, id: RequestId) -> Option<&Outcome> {
+    pub(crate) fn get(&self, id: RequestId) -> Option<&Answer> {
         let position = *self.index().get(&id)? - self.evicted;
-        let (_, _, outcome) = self.queue.get(position as usize)?;
-        Some(outcome)
+        self.queue.get(position as usize)
     }
 
     /// The answers, oldest first.
@@ -64,7 +69,7 @@ impl Answers {
 
     /// Evicts the oldest answer, if there is one.
     pub(crate) fn evict(&mut self) {
-        let Some(&(_, id, _)) = self.queue.get(0) else {
+        let Some(&Answer(_, id, ..)) = self.queue.get(0) else {
             return;
         };
         if let Some(index) = self.index.get_mut() {
@@ -126,7 +131,7 @@ mod tests {
     }
 
     fn remember(state: &mut State, id: u64) {
-        state.remember(RequestId(id.into()), outcome(id));
+        state.remember(RequestId(id.into()), outcome(id), None);
     }
 
     #[test]

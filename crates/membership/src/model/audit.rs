@@ -6,7 +6,7 @@ use annulus_ring::{Epoch, Generation, RingName};
 use serde::{Deserialize, Serialize};
 
 use super::queue::Queue;
-use crate::model::{ChangeId, HashCache, PlanId, RequestId, State};
+use crate::model::{ChangeId, HashCache, PlanId, RequestDigest, RequestId, State};
 
 /// How many records of ring changes are kept.
 pub const MAX_RING_RECORDS: usize = 5_000;
@@ -46,6 +46,20 @@ pub struct Action {
     /// The caller's request ID, which its retries share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<RequestId>,
+    /// What the caller asked under that ID. It is kept with the request's answer, and never in the trail.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request_digest: Option<RequestDigest>,
+}
+
+impl Action {
+    /// The action as the trail stores it.
+    #[must_use]
+    pub fn recorded(self) -> Self {
+        Self {
+            request_digest: None,
+            ..self
+        }
+    }
 }
 
 /// The result of an action.
@@ -195,6 +209,7 @@ impl Trail {
 impl State {
     /// Appends to the audit trail.
     pub(crate) fn record(&mut self, wall_ms: u64, action: Action, verdict: Verdict) {
+        let action: Action = action.recorded();
         if self.audit.repeats(&action, &verdict) {
             return;
         }

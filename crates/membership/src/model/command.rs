@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     change::{Change, ForcedRemoval},
     config::{RingConfig, WarmUp},
-    ids::{BatchId, Birth, Boot, ChangeId, RequestId},
+    ids::{BatchId, Birth, Boot, ChangeId, RequestDigest, RequestId},
     proof::{CopyEvidence, Evidence, NodeEvidence, Root, SlotEvidence},
 };
 use crate::model::{
@@ -115,6 +115,15 @@ impl Command {
         Self::Audited {
             action,
             command: Box::new(self),
+        }
+    }
+
+    /// The digest of the caller's request that led to this command, if it has one.
+    #[must_use]
+    pub fn request_digest(&self) -> Option<RequestDigest> {
+        match self {
+            Self::Audited { action, .. } | Self::Record { action, .. } => action.request_digest,
+            _ => None,
         }
     }
 

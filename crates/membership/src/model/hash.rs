@@ -51,12 +51,11 @@ impl State {
 fn hash_whole(mut state: State) -> [u8; 32] {
     let mut rejected = BTreeMap::new();
     let answers = mem::take(&mut state.answers);
-    for (given_ms, id, outcome) in answers.queue().iter() {
-        let mut outcome = outcome.clone();
-        if let Some(name) = strip_outcome(&mut outcome) {
-            rejected.insert(*id, name);
+    for mut answer in answers.queue().iter().cloned() {
+        if let Some(name) = strip_outcome(&mut answer.2) {
+            rejected.insert(answer.1, name);
         }
-        state.answers.push((*given_ms, *id, outcome));
+        state.answers.push(answer);
     }
     let refused = state.rings.values_mut().flat_map(strip_ring);
     let mut hasher = Sha256::new();
@@ -271,7 +270,7 @@ mod tests {
                 let ring = state.rings[&name(0)].clone();
                 state.rings = [(name(1), ring)].into();
             },
-            |state| state.remember(RequestId(2), Outcome::Applied(Applied::default())),
+            |state| state.remember(RequestId(2), Outcome::Applied(Applied::default()), None),
             |state| state.answers.evict(),
             |state| state.record(0, Action::default(), Verdict::DONE),
             |state| state.ring_time_ms += 1,
@@ -340,7 +339,7 @@ mod tests {
         for level in [2, 3] {
             let hash_with = |outcome: Outcome| {
                 let mut state = cluster(level);
-                state.remember(RequestId(1), outcome);
+                state.remember(RequestId(1), outcome, None);
                 state.hash(HashCache::Reuse)
             };
             let applied = |note: &str| {

@@ -612,7 +612,7 @@ mod tests {
                 ..crate::model::Applied::default()
             };
             state.ring_time_ms += 1;
-            state.remember(RequestId(id.into()), Outcome::Applied(applied));
+            state.remember(RequestId(id.into()), Outcome::Applied(applied), None);
         }
         let written = serde_json::to_string(&state.answers).expect("it can be written");
         assert!(written.contains(r#"{"Applied":{"epoch":3}}"#), "{written}");

@@ -64,6 +64,8 @@ pub enum Feature {
     ExternalRings,
     /// An external ring orders its store's elections, moves owners on request, and repairs around members that are down.
     ReplicatedStores,
+    /// A request ID is bound to its first request.
+    RequestDigests,
 }
 
 impl Feature {
@@ -90,6 +92,7 @@ impl Feature {
             | Self::BalanceMeasures
             | Self::ExternalRings => 5,
             Self::ReplicatedStores => 6,
+            Self::RequestDigests => 8,
         })
     }
 
@@ -328,6 +331,12 @@ impl Command {
     #[must_use]
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Self::Audited { action, command } if action.request_digest.is_some() => {
+                Feature::RequestDigests.level().max(command.level())
+            }
+            Self::Record { action, .. } if action.request_digest.is_some() => {
+                Feature::RequestDigests.level()
+            }
             Self::Init { .. } | Self::Tick { .. } => FeatureLevel::FIRST,
             Self::Ring { command, .. } => command.level(),
             Self::Checkpoint

@@ -1,7 +1,7 @@
 //! The audit trail and revocations.
 
 use annulus_membership::{
-    Command, Entry, Outcome, Rejection, RequestId, RingCommand, RingConfig, State,
+    Command, Entry, Outcome, Rejection, RequestDigest, RequestId, RingCommand, RingConfig, State,
     access::MAX_REVOKED,
     audit::{Action, MAX_REJECTED_RECORDS, MAX_RING_RECORDS, Verdict},
 };
@@ -198,4 +198,37 @@ fn from_feature_level_3_a_clock_that_was_ahead_does_not_affect_later_times() {
     assert_eq!(times, [AHEAD, 7]);
     assert_eq!(state.revocations.identities["node/a"].wall_ms, 7);
     assert_eq!(state.rings[&RingName::new("r").unwrap()].published_at_ms, 7);
+}
+
+fn digested(digest: u128, command: Command) -> Command {
+    command.audited(Action {
+        request_digest: Some(RequestDigest(digest)),
+        ..action(None)
+    })
+}
+
+#[test]
+fn a_request_id_serves_only_its_first_request_from_level_8() {
+    let mut state = cluster(8);
+    let first = digested(1, revoke("node/a", "admin/ann"));
+    apply(&mut state, Some(9), first.clone()).unwrap();
+    let stored = serde_json::to_string(&state).unwrap();
+    for mut state in [serde_json::from_str(&stored).unwrap(), state] {
+        let other = digested(2, revoke("node/b", "admin/ann"));
+        let refused = apply(&mut state, Some(9), other);
+        assert_eq!(refused, Err(Rejection::RequestIdReused));
+        apply(&mut state, Some(9), first.clone()).unwrap();
+        assert_eq!(serde_json::to_string(&state).unwrap(), stored);
+    }
+}
+
+/// Servers of 0.6.0 cannot read an entry with a digest.
+#[test]
+fn a_request_digest_needs_level_8() {
+    let command = digested(1, revoke("node/a", "admin/ann"));
+    let (needed, current) = (FeatureLevel(8), FeatureLevel(7));
+    assert_eq!(
+        cluster(7).check_level(&command),
+        Err(Rejection::FeatureLevelTooLow { needed, current })
+    );
 }

@@ -39,7 +39,8 @@ const TESTED_ELSEWHERE: &str = "RetireServer SetTimes Forget Delete BeginRecover
     BadRoundLength AbortRound AcceptUnreadable KeepForeignKeys AbortUnreadable RefuseJoin ForeignKeys PromoteIncoming \
     Requested SetSelfService RenewTerms Evacuate RecordCold Refill Salvage RestoresEmptiedNode \
     External NotForExternal NotExternal AddressDiffers AlreadyDeclared StopUnconfirmed StillOwner \
-    NotReplica StaleTerm UnknownMove TaskUnavailable StaleToken BadTask BadMap SetWarmUp SetKeepOnRestart";
+    NotReplica StaleTerm UnknownMove TaskUnavailable StaleToken BadTask BadMap SetWarmUp SetKeepOnRestart \
+    RequestIdReused";
 
 fn is_required(name: &str) -> bool {
     !TESTED_ELSEWHERE.split(' ').any(|other| other == name)

@@ -17,7 +17,7 @@ use annulus_proto::convert;
 use annulus_ring::RingName;
 use tonic::{Code, Request, Status};
 
-use super::upgrade::commit;
+use super::request_ids;
 use crate::{
     api::{
         forwarding::{Call, explain},
@@ -35,9 +35,15 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) fn call(
     context: &Context,
     name: &str,
-    request: &Request<impl Describe>,
+    request: &Request<impl Describe + prost::Message>,
 ) -> Result<Call, ApiError> {
-    with_action(Call::of(context, request), name, request.get_ref())
+    let mut call: Call = with_action(Call::of(context, request), name, request.get_ref())?;
+    if let Some(action) = &mut call.action {
+        action.request_digest = action
+            .request_id
+            .map(|_| request_ids::digest(name, request.get_ref()));
+    }
+    Ok(call)
 }
 
 /// A copy of a mover's call that records what it does to `ring`, which its request does not show.
@@ -74,6 +80,7 @@ fn with_action(mut call: Call, name: &str, request: &dyn Describe) -> Result<Cal
         request_id: convert::id128("request_id", request.request_id())
             .ok()
             .map(RequestId),
+        request_digest: None,
     });
     Ok(call)
 }
@@ -99,19 +106,20 @@ pub(super) async fn submit(
     request_id: RequestId,
     mut command: Command,
 ) -> Result<Outcome, ApiError> {
-    // Auditing needs a feature level above 1. A follower that has not yet applied the new level would omit
-    // the record, so it catches up first. So does any server of a cluster that is still initializing.
+    // A record and its digest each need a feature level. A follower that has not yet applied the new level would
+    // omit them, so it catches up first. So does any server of a cluster that is still initializing.
     let node = &context.node;
-    if !node.has_cluster_id() || (!is_enabled(context) && !node.standing().is_leader()) {
+    let may_omit: bool = !is_enabled(context) || proposed_action(context, call) != call.action;
+    if !node.has_cluster_id() || (may_omit && !node.standing().is_leader()) {
         match call.linearize(context).await {
             Ok(_) | Err(ApiError::Diverged(_)) => {}
             Err(error) => return Err(error),
         }
     }
-    if let Some(action) = &call.action
+    if let Some(action) = proposed_action(context, call)
         && is_enabled(context)
     {
-        command = command.audited(action.clone());
+        command = command.audited(action);
     }
     let (id, timeout) = (Some(request_id), call.work_timeout());
     let outcome = context.propose(kind, id, command, timeout).await;
@@ -127,20 +135,32 @@ pub(super) async fn submit(
 /// Records the start of a multi-step action, so that an interrupted one leaves a trace. Clients repeat
 /// such a request until it is done, and only the first request is recorded.
 pub(super) async fn start(context: &Context, call: &Call) -> Result<(), ApiError> {
-    let Some(action) = call.action.clone().filter(|_| is_enabled(context)) else {
+    let Some(action) = proposed_action(context, call).filter(|_| is_enabled(context)) else {
         return Ok(());
     };
     let verdict = Verdict::Started;
+    let recorded: Action = action.clone().recorded();
     let running = context.read_state(|state| {
         let mut records = state.audit.newest_first();
-        let last = records.find(|record| record.action == action);
+        let last = records.find(|record| record.action == recorded);
         last.is_some_and(|record| record.verdict == verdict)
     });
     if running {
         return Ok(());
     }
     log(&action, &verdict);
-    commit(context, call, "audit", Command::Record { action, verdict }).await
+    // The record's answer binds the ID to this request. Without digests, another request's answer would replace
+    // the record.
+    let id = action.request_digest.and(action.request_id);
+    let command = Command::Record { action, verdict };
+    match context
+        .propose("audit", id, command, call.work_timeout())
+        .await
+    {
+        Ok(Outcome::Applied(_)) => Ok(()),
+        Ok(Outcome::Rejected(rejection)) => Err(rejection.into()),
+        Err(error) => Err(explain(context, error.into()).await),
+    }
 }
 
 /// The recorded verdicts of the call's earlier attempts, newest first. Empty without a request ID.
@@ -164,7 +184,7 @@ pub(super) fn verdicts(context: &Context, call: &Call) -> Vec<Verdict> {
 /// Records the final result of an action. Without a quorum, the record appears only in this server's log
 /// output.
 pub(super) async fn record(context: &Context, call: &Call, verdict: Verdict) {
-    let Some(action) = call.action.clone() else {
+    let Some(action) = call.action.clone().map(Action::recorded) else {
         return;
     };
     log(&action, &verdict);
@@ -196,6 +216,15 @@ pub(super) async fn failed(context: &Context, call: &Call, error: ApiError) -> S
         record(context, call, Verdict::Rejected { name, message }).await;
     }
     status
+}
+
+/// The call's action, without a digest that the cluster's feature level does not allow.
+fn proposed_action(context: &Context, call: &Call) -> Option<Action> {
+    let action: Action = call.action.clone()?;
+    match Feature::RequestDigests.is_in(context.node.shared().level()) {
+        true => Some(action),
+        false => Some(action.recorded()),
+    }
 }
 
 fn is_enabled(context: &Context) -> bool {

@@ -21,7 +21,7 @@ use tokio::{
 use super::{Mover, check_history, hand_out, running_ring};
 use crate::{
     api::{
-        admin::request_id_of,
+        admin::{request_id_of, request_ids},
         forwarding::{Access, Call, Place, await_leader, explain},
         lineage,
         status::ApiError,
@@ -83,6 +83,7 @@ pub(super) async fn claim(
         let turn = lock.lock().await;
         applied.mark_unchanged();
         let delay = loop {
+            context.read_state(|state| claimant.check_request_id(state, name, &request))?;
             let task = hand_out(context, name, ClaimKey::Request(claimant.request));
             if task.is_some() {
                 return Ok(response(context, task));
@@ -158,6 +159,30 @@ impl Claimant {
             lease_ms,
             only: (request.r#move != 0).then_some(MoveId(request.r#move)),
         })
+    }
+
+    /// Refuses an ID that belongs to an operator's request, or to a claim with other fields. A retry may wait
+    /// differently and know newer servers or tokens, so a claim is compared by what it stores and needs no digest.
+    fn check_request_id(
+        &self,
+        state: &State,
+        name: &RingName,
+        request: &v1::ClaimTaskRequest,
+    ) -> Result<(), Rejection> {
+        state.check_request_id(self.request, request_ids::digest("claim_task", request))?;
+        let key = ClaimKey::Request(self.request);
+        let ring = state.rings.get(name);
+        let Some((id, claimed)) =
+            ring.and_then(|ring| ring.external.claimed(|claim| claim.key == key))
+        else {
+            return Ok(());
+        };
+        let is_retry: bool = self.only.is_none_or(|only| only == id)
+            && claimed.claim.as_ref().is_some_and(|claim| {
+                claim.lease_ms == self.lease_ms
+                    && (request.mover.trim().is_empty() || claim.mover == self.mover)
+            });
+        is_retry.then_some(()).ok_or(Rejection::RequestIdReused)
     }
 
     fn offer(&self, context: &Context, state: &State, name: &RingName) -> Result<Offer, ApiError> {

@@ -40,6 +40,10 @@ id128!(
     RequestId
 );
 id128!(
+    /// A hash of a request's method and fields, which tells a retry from another request with the same ID.
+    RequestDigest
+);
+id128!(
     /// A data-directory ID: a random value that an agent persists when it creates its directory.
     Birth
 );

@@ -667,6 +667,12 @@ pub enum Rejection {
         /// The maximum length, in bytes.
         limit: usize,
     },
+    /// The request ID belongs to a request with another method or other fields. This request changed nothing.
+    #[error(
+        "request_id belongs to an earlier request with another method or other fields, so this one \
+         did not run; send it with a new ID"
+    )]
+    RequestIdReused,
     /// The member is not active.
     #[error("node {node} is {state}; only an active node can be drained")]
     NotActive {

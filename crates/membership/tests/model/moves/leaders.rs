@@ -1,8 +1,9 @@
 //! Moves of the current leader and of deposed leaders, including delayed proposals.
 
 use annulus_membership::{
-    Change, ChangeId, ChangeRecord, ForcedRemoval, Outcome, Rejection, RingCommand, RingState,
-    Spans, next_step, removal::AtRisk,
+    Change, ChangeId, ChangeRecord, Command, Entry, Feature, ForcedRemoval, Outcome, Rejection,
+    RequestDigest, RequestId, RingCommand, RingState, Spans, State, audit::Action, next_step,
+    removal::AtRisk,
 };
 use annulus_ring::{Availability, Endpoint, MemberState, NodeId};
 
@@ -120,9 +121,12 @@ pub const VERBS: &[Verb] = &[
             };
             let original =
                 world.answered_requests[at as usize % world.answered_requests.len()].clone();
-            let again: Outcome = world.apply(Some(original.id), original.command);
+            let again: Outcome = world.apply(Some(original.id), original.command.clone());
             if again != original.outcome {
                 let what = format!("{again:?} instead of {:?}", original.outcome);
+                world.fail("EXACTLY-ONCE", what);
+            }
+            if let Err(what) = reuse_an_id(world.state.clone(), original.command) {
                 world.fail("EXACTLY-ONCE", what);
             }
         },
@@ -383,4 +387,26 @@ fn at_rest(world: &World) -> bool {
             world.now_ms + look_ahead_ms(ring),
         )
         .is_none()
+}
+
+/// Sends `command` under an ID that another request has used. It must be refused, and change nothing.
+fn reuse_an_id(mut state: State, command: Command) -> Result<(), String> {
+    if !Feature::RequestDigests.is_in(state.feature_level) {
+        return Ok(());
+    }
+    let wall_ms = state.wall_ms;
+    let entry = |digest, command: Command| Entry {
+        wall_ms,
+        request_id: Some(RequestId(u128::MAX)),
+        command: command.audited(Action {
+            request_digest: Some(RequestDigest(digest)),
+            ..Action::default()
+        }),
+    };
+    state.apply(&entry(1, Command::Checkpoint));
+    let before = state.clone();
+    match state.apply(&entry(2, command)).outcome {
+        Outcome::Rejected(Rejection::RequestIdReused) if state == before => Ok(()),
+        outcome => Err(format!("a reused ID got {outcome:?}")),
+    }
 }
