@@ -30,6 +30,7 @@ pub async fn write(endpoint: &str, ring: &str, count: usize) {
                     request_id: fastrand::u128(..).to_be_bytes().to_vec().into(),
                     ring: ring.to_owned(),
                     after_ms: Some(AUTO_REMOVE_MS + number as u64),
+                    ..Default::default()
                 };
                 // Retry after a stall or an election. The request ID makes the retry safe.
                 until(STARTUP_TIMEOUT, "an entry to be committed", || async {

@@ -624,6 +624,7 @@ async fn set_times(admin: &AdminClient, name: &RingName, times: &Times) -> Resul
             request_id: admin.request_id(),
             ring: name.to_string(),
             after_ms: limit.0,
+            ..Default::default()
         };
         admin.set_auto_remove(request).await?;
     }

@@ -11,6 +11,7 @@ fn pause(reason: Option<&str>) -> v1::BrakeRequest {
         request_id: fresh_id(),
         ring: "r".to_owned(),
         reason: reason.map(str::to_owned),
+        ..Default::default()
     }
 }
 

@@ -598,3 +598,68 @@ async fn a_request_id_that_is_reused_for_another_request_is_refused() {
         "RequestIdReused"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_missing_or_null_field_never_reverses_a_call() {
+    let (server, _dir) = external_ring().await;
+    let admin = async |method: &str, mut fields: Value| {
+        fields["ring"] = json!("r");
+        call(&server, &format!("Admin/{method}"), fields).await
+    };
+    let refused = async |method: &str, fields: Value, field: &str| {
+        let reply = admin(method, fields).await;
+        assert_eq!(reply.status, 400, "{method}: {reply:?}");
+        assert!(
+            reply.message().contains(&format!("{field}: ")),
+            "{method}: {reply:?}"
+        );
+    };
+    for method in ["HoldRing", "PauseRing"] {
+        admin(method, json!({"reason": "incident"})).await.ok();
+    }
+    for (method, mut fields, field) in [
+        ("HoldRing", json!({}), "reason"),
+        ("PauseRing", json!({"release": false}), "reason"),
+        ("SetAutoRemove", json!({}), "after_ms"),
+        ("SetWarmUp", json!({}), "warm_up"),
+        ("DiscardRetained", json!({"node": ""}), "node"),
+        ("SetWeight", json!({"node": "a"}), "weight"),
+        ("SetAvailability", json!({"node": "a"}), "down"),
+        ("SetSelfService", json!({}), "allowed"),
+        ("UnpinRanges", json!({"node": "a"}), "slots"),
+    ] {
+        refused(method, fields.clone(), field).await;
+        fields[field] = Value::Null;
+        refused(method, fields, field).await;
+    }
+    for (kind, field) in [("weight", "weight"), ("unpin", "slots")] {
+        refused(
+            "MakePlan",
+            json!({"changes": [{kind: {"node": "a"}}]}),
+            field,
+        )
+        .await;
+    }
+    refused(
+        "MaintainNode",
+        json!({"node": "a", "forMs": null}),
+        "for_ms",
+    )
+    .await;
+    refused("AdoptRing", json!({"dry_run": null}), "dry_run").await;
+    refused(
+        "HoldRing",
+        json!({"reason": "x", "release": true}),
+        "release",
+    )
+    .await;
+
+    for (method, state) in [("HoldRing", "held"), ("PauseRing", "paused")] {
+        assert!(!admin("GetRing", json!({})).await.ok()[state].is_null());
+        admin(method, json!({"release": true})).await.ok();
+        assert!(admin("GetRing", json!({})).await.ok()[state].is_null());
+    }
+    admin("SetWeight", json!({"node": "a", "weight": 0}))
+        .await
+        .ok();
+}

@@ -82,6 +82,7 @@ async fn hold(cluster: &Cluster, reason: Option<&str>) {
         request_id: fresh_id(),
         ring: "r".to_owned(),
         reason: reason.map(str::to_owned),
+        ..Default::default()
     };
     let held = within("hold", cluster.admin(1).hold_ring(request)).await;
     held.expect("the brake is set");

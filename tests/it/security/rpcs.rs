@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::LazyLock};
 
 use annulus_proto::grpc::DESCRIPTORS;
 use prost::{Message as _, encoding};
-use prost_reflect::{DescriptorPool, DynamicMessage};
+use prost_reflect::{DescriptorPool, DynamicMessage, SerializeOptions};
 use prost_types::{
     DescriptorProto, FileDescriptorProto, FileDescriptorSet, field_descriptor_proto::Type,
 };
@@ -81,7 +81,13 @@ impl Rpc {
         let input = POOL.get_message_by_name(&format!("annulus.v1.{}", self.input.name()));
         let message =
             DynamicMessage::decode(input.expect(&self.path), &self.request(ring, node)[..]);
-        serde_json::to_string(&message.expect(&self.path)).expect(&self.path)
+        let mut json = serde_json::Serializer::new(Vec::new());
+        let options = SerializeOptions::new().skip_default_fields(false);
+        let message = message.expect(&self.path);
+        message
+            .serialize_with_options(&mut json, &options)
+            .expect(&self.path);
+        String::from_utf8(json.into_inner()).expect(&self.path)
     }
 }
 
@@ -96,6 +102,10 @@ fn encode(message: &DescriptorProto, ring: &str, node: &str) -> Vec<u8> {
             // Use an out-of-range value, so that no ring is created and no server is changed.
             ("id" | "slot_bits", Type::Uint32 | Type::Uint64) => {
                 encoding::uint32::encode(tag, &99, &mut bytes);
+                continue;
+            }
+            ("release" | "never" | "off", Type::Bool) => {
+                encoding::bool::encode(tag, &true, &mut bytes);
                 continue;
             }
             _ => continue,

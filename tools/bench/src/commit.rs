@@ -174,6 +174,7 @@ impl System {
                     request_id: xxh3_128(value.as_bytes()).to_be_bytes().to_vec().into(),
                     ring: stand_ins::RING.to_owned(),
                     reason: Some(value),
+                    ..Default::default()
                 };
                 AdminClient::new(channel.clone())
                     .hold_ring(request)

@@ -124,6 +124,7 @@ fn control_request(
         request_id: admin.request_id(),
         ring: ring.to_string(),
         reason,
+        ..Default::default()
     }
 }
 
@@ -163,6 +164,7 @@ pub(super) async fn discard_retained(
         request_id: admin.request_id(),
         ring: ring.to_string(),
         node: node.map_or_else(String::new, |node| node.to_string()),
+        ..Default::default()
     };
     let discarded = admin.discard_retained(request).await?;
     let what = "set to delete retained replicas once the current ones are verified";

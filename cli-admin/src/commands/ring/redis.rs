@@ -38,6 +38,7 @@ pub async fn enable_auto_remove(admin: &AdminClient, ring: &RingName) -> Result 
         request_id: admin.request_id(),
         ring: ring.to_string(),
         after_ms: Some(AUTO_REMOVE_MS),
+        ..Default::default()
     };
     admin.set_auto_remove(request).await?;
     Ok(())

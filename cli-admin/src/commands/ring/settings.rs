@@ -99,6 +99,7 @@ pub(super) async fn auto_remove(
         request_id: admin.request_id(),
         ring: args.ring.to_string(),
         after_ms: args.after.map(millis),
+        ..Default::default()
     };
     let set = admin.set_auto_remove(request).await?;
     let what = match args.after {

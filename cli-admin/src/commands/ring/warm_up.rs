@@ -20,6 +20,7 @@ pub async fn set(
             limit_ms,
             hit_ratio_permille,
         }),
+        ..Default::default()
     };
     match admin.set_warm_up(request).await {
         Err(AdminError::Refused { name, .. }) if name == "TransitionRuns" => {

@@ -305,6 +305,7 @@ impl Ring {
             request_id: self.admin.request_id(),
             ring: self.name.to_string(),
             reason: reason.map(str::to_owned),
+            ..Default::default()
         };
         self.admin.pause_ring(request).await?;
         Ok(())

@@ -62,6 +62,7 @@ pub(super) fn set_retention(request: &v1::SetRetentionRequest) -> Decoded {
 }
 
 pub(super) fn set_warm_up(request: &v1::SetWarmUpRequest) -> Decoded {
+    check_exclusive(("warm_up", request.warm_up.is_some()), ("off", request.off))?;
     let warm_up = request
         .warm_up
         .as_ref()
@@ -143,13 +144,35 @@ pub(super) fn unpin(request: &v1::UnpinRequest) -> Decoded {
 }
 
 pub(super) fn pause(request: &v1::BrakeRequest) -> Decoded {
-    let reason = request.reason.clone();
+    let reason = brake_reason(request)?;
     Ok(RingCommand::Pause { reason })
 }
 
 pub(super) fn hold(request: &v1::BrakeRequest) -> Decoded {
-    let reason = request.reason.clone();
+    let reason = brake_reason(request)?;
     Ok(RingCommand::Hold { reason })
+}
+
+fn brake_reason(request: &v1::BrakeRequest) -> Result<Option<String>, ApiError> {
+    check_exclusive(
+        ("reason", request.reason.is_some()),
+        ("release", request.release),
+    )?;
+    Ok(request.reason.clone())
+}
+
+/// Refuses a field together with the flag that states its absence.
+fn check_exclusive(
+    (field, is_set): (&str, bool),
+    (flag, is_true): (&'static str, bool),
+) -> Result<(), ApiError> {
+    if is_set && is_true {
+        return Err(ApiError::field(
+            flag,
+            format!("it contradicts {field}; send only one of them"),
+        ));
+    }
+    Ok(())
 }
 
 pub(super) fn set_liveness(request: &v1::SetLivenessRequest) -> Decoded {
@@ -161,10 +184,12 @@ pub(super) fn set_liveness(request: &v1::SetLivenessRequest) -> Decoded {
 
 pub(super) fn set_auto_remove(request: &v1::AutoRemoveRequest) -> Decoded {
     let after_ms = request.after_ms;
+    check_exclusive(("after_ms", after_ms.is_some()), ("never", request.never))?;
     Ok(RingCommand::AutoRemove { after_ms })
 }
 
 pub(super) fn discard_retained(request: &v1::DiscardRetainedRequest) -> Decoded {
+    check_exclusive(("node", !request.node.is_empty()), ("all", request.all))?;
     let node = match request.node.as_str() {
         "" => None,
         node => Some(convert::node_id("node", node)?),

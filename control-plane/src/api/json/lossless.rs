@@ -1,9 +1,12 @@
-//! Refuses JSON from which `prost-reflect` would silently lose something: a repeated key, or an integer's last digits.
+//! Refuses JSON from which `prost-reflect` would silently lose something: a repeated key, an integer's last digits, or
+//! the difference between a missing field and its default.
 
-use std::{collections::HashSet, fmt};
+use std::{collections::HashMap, fmt};
 
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
+
+use super::required;
 
 /// Below this, parsing a float cannot turn one integer into another.
 const EXACT_FLOAT_LIMIT: f64 = 1e15;
@@ -26,18 +29,51 @@ impl<'de> Visitor<'de> for LosslessMessage<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let mut seen = HashSet::new();
+        let mut stated: HashMap<String, bool> = HashMap::new();
+        let mut has_unknown_key: bool = false;
         while let Some(name) = map.next_key::<String>()? {
             let Some(field) = field(self.0, &name) else {
                 map.next_value::<IgnoredAny>()?;
+                has_unknown_key = true;
                 continue;
             };
-            if !seen.insert(field.number()) {
+            let has_value: bool = map.next_value_seed(Nullable(LosslessValue(&field)))?;
+            if stated.insert(field.name().to_owned(), has_value).is_some() {
                 return Err(Error::custom(format!("the field '{name}' is set twice")));
             }
-            map.next_value_seed(LosslessValue(&field))?;
         }
-        Ok(())
+        // An unknown key may be the missing field misspelled, and gets a better message later.
+        if has_unknown_key {
+            return Ok(());
+        }
+        required::check_keys(self.0, &stated).map_err(Error::custom)
+    }
+}
+
+/// Checks a value, and returns whether it is other than `null`.
+struct Nullable<'a>(LosslessValue<'a>);
+
+impl<'de> DeserializeSeed<'de> for Nullable<'_> {
+    type Value = bool;
+
+    fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<bool, D::Error> {
+        value.deserialize_option(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Nullable<'_> {
+    type Value = bool;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.expecting(f)
+    }
+
+    fn visit_none<E>(self) -> Result<bool, E> {
+        Ok(false)
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, value: D) -> Result<bool, D::Error> {
+        self.0.deserialize(value).map(|()| true)
     }
 }
 

@@ -9,6 +9,7 @@ mod error;
 mod lossless;
 mod methods;
 mod parse;
+mod required;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 

@@ -4,7 +4,10 @@ use prost_reflect::{DynamicMessage, Kind, MessageDescriptor};
 use serde::Deserializer as _;
 use serde_path_to_error::{Path, Segment, Track};
 
-use super::lossless::{LosslessMessage, field};
+use super::{
+    lossless::{LosslessMessage, field},
+    required,
+};
 
 pub(super) fn parse(descriptor: &MessageDescriptor, json: &[u8]) -> Result<DynamicMessage, String> {
     // ASCII text in UTF-16 is also valid UTF-8, but JSON has no zero bytes.
@@ -28,14 +31,16 @@ pub(super) fn parse(descriptor: &MessageDescriptor, json: &[u8]) -> Result<Dynam
     let (mut values, mut track) = (serde_json::Deserializer::from_str(text), Track::new());
     let tracked = serde_path_to_error::Deserializer::new(&mut values, &mut track);
     let parsed = DynamicMessage::deserialize(descriptor.clone(), tracked);
-    parsed.map_err(|error| {
+    let request: DynamicMessage = parsed.map_err(|error| {
         let path = track.path();
         let expected = expected_at(descriptor, &path);
         match path.iter().next() {
             Some(_) => format!("{path}: {error}; {expected}"),
             None => format!("{error}; {expected}"),
         }
-    })
+    })?;
+    required::check_flags(&request)?;
+    Ok(request)
 }
 
 /// Describes the values that the last known field of `path` takes.

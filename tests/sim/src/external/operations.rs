@@ -224,6 +224,7 @@ impl Driver {
                     request_id,
                     ring: admin.ring.to_string(),
                     reason: reason.map(str::to_owned),
+                    ..Default::default()
                 };
                 admin.client.pause_ring(request).await.map(drop)
             },

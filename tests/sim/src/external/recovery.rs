@@ -56,6 +56,7 @@ impl Driver {
                 request_id,
                 ring: admin.ring.to_string(),
                 reason: None,
+                ..Default::default()
             };
             admin.client.hold_ring(request).await.map(drop)
         })

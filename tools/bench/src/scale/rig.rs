@@ -144,6 +144,7 @@ impl Rig {
             request_id: fresh_id(),
             ring: ring.to_owned(),
             reason: reason.map(str::to_owned),
+            ..Default::default()
         };
         self.admin
             .clone()

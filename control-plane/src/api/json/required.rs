@@ -1,0 +1,130 @@
+//! The fields that JSON must state, because their default reverses or widens the call.
+//!
+//! A script's unset variable easily becomes a missing field or `null`. gRPC cannot tell a missing scalar from its
+//! default, and its clients are typed, so these rules apply only to JSON.
+
+use std::collections::HashMap;
+
+use prost_reflect::{DynamicMessage, MessageDescriptor, ReflectMessage as _};
+
+#[derive(Clone, Copy)]
+enum Rule {
+    /// The field is present, and not `null`.
+    Explicit,
+    /// The field may be left out, but is not `null`.
+    NotNull,
+    /// The field is set and not empty, or else this flag is true. Only for a request's own fields.
+    OrFlag(&'static str),
+}
+
+/// Each message, its field, the rule, and what the field's default would do.
+const RULES: [(&str, &str, Rule, &str); 12] = [
+    (
+        "BrakeRequest",
+        "reason",
+        Rule::OrFlag("release"),
+        "end the pause or hold",
+    ),
+    (
+        "AutoRemoveRequest",
+        "after_ms",
+        Rule::OrFlag("never"),
+        "turn automatic removal off",
+    ),
+    (
+        "SetWarmUpRequest",
+        "warm_up",
+        Rule::OrFlag("off"),
+        "turn the warm-up off",
+    ),
+    (
+        "DiscardRetainedRequest",
+        "node",
+        Rule::OrFlag("all"),
+        "delete the retained replicas of every node",
+    ),
+    (
+        "SetWeightRequest",
+        "weight",
+        Rule::Explicit,
+        "empty the node",
+    ),
+    ("PlannedWeight", "weight", Rule::Explicit, "empty the node"),
+    (
+        "SetAvailabilityRequest",
+        "down",
+        Rule::Explicit,
+        "mark the node up",
+    ),
+    (
+        "SetSelfServiceRequest",
+        "allowed",
+        Rule::Explicit,
+        "withdraw the permission",
+    ),
+    (
+        "UnpinRequest",
+        "slots",
+        Rule::Explicit,
+        "unpin all of the node's slots",
+    ),
+    (
+        "PlannedUnpin",
+        "slots",
+        Rule::Explicit,
+        "unpin all of the node's slots",
+    ),
+    (
+        "MaintainRequest",
+        "for_ms",
+        Rule::NotNull,
+        "end the maintenance",
+    ),
+    (
+        "AdoptRingRequest",
+        "dry_run",
+        Rule::NotNull,
+        "adopt the ring",
+    ),
+];
+
+fn rules_of(
+    message: &MessageDescriptor,
+) -> impl Iterator<Item = (&'static str, Rule, &'static str)> {
+    let own = RULES.iter().filter(|(name, ..)| *name == message.name());
+    own.map(|&(_, field, rule, effect)| (field, rule, effect))
+}
+
+/// Checks the keys of one JSON object. `stated` has each field's name, and whether its value is other than `null`.
+pub(super) fn check_keys(
+    message: &MessageDescriptor,
+    stated: &HashMap<String, bool>,
+) -> Result<(), String> {
+    for (field, rule, effect) in rules_of(message) {
+        let is_missing: bool = match (rule, stated.get(field)) {
+            (Rule::OrFlag(_), _) | (_, Some(true)) | (Rule::NotNull, None) => false,
+            (Rule::Explicit | Rule::NotNull, _) => true,
+        };
+        if is_missing {
+            return Err(format!(
+                "{field}: found no value, and the default would {effect}; give a value"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a request states each absence that matters.
+pub(super) fn check_flags(request: &DynamicMessage) -> Result<(), String> {
+    for (field, rule, effect) in rules_of(&request.descriptor()) {
+        if let Rule::OrFlag(flag) = rule
+            && !request.has_field_by_name(field)
+            && !request.has_field_by_name(flag)
+        {
+            return Err(format!(
+                "{field}: found no value, and the default would {effect}; give a value, or send \"{flag}\": true to do that"
+            ));
+        }
+    }
+    Ok(())
+}
