@@ -55,7 +55,7 @@ pub struct CheckArgs {
     /// Thresholds and probe settings.
     #[command(flatten)]
     pub options: Options,
-    /// Exit with code 1 on warnings as well as on critical findings
+    /// Exit with code 1 on any warning, as well as on a critical finding or an incomplete check
     #[arg(long)]
     pub strict: bool,
 }
@@ -83,6 +83,9 @@ pub async fn run(global: &Global, args: &CheckArgs) -> Result {
     render::print(global.output, &report)?;
     let problem = match report.status {
         Status::Critical => "the cluster has critical findings",
+        _ if report.is_incomplete() => {
+            "a check is incomplete, so it may have missed a critical problem"
+        }
         Status::Warning if args.strict => "the cluster has warnings",
         _ => return Ok(()),
     };

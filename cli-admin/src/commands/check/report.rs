@@ -199,6 +199,13 @@ impl Report {
             findings,
         }
     }
+
+    /// Whether a check lacked data, so that the absence of critical findings proves nothing.
+    pub(super) fn is_incomplete(&self) -> bool {
+        self.findings
+            .iter()
+            .any(|finding| finding.code == "incomplete")
+    }
 }
 
 impl Render for Report {
