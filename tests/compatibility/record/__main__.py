@@ -19,6 +19,7 @@ from . import (
     redis_move,
     redis_ring,
     repartition,
+    shard_move,
     sidecar,
     sqlite_move,
     tokens,
@@ -26,7 +27,7 @@ from . import (
 
 NAMES = ["commands", "cluster", "tokens", "repartition", "redis", "sidecar", "clients"]
 NAMES += ["fjall", "rebuild", "balancer", "exclusive", "outage", "redis-move"]
-NAMES += ["sqlite-move", "postgres-move", "maintenance"]
+NAMES += ["sqlite-move", "postgres-move", "maintenance", "shard-move"]
 
 
 def _absolute(text: str) -> Path:
@@ -72,6 +73,7 @@ def main() -> None:
                 binary, args.postgres, work, output
             ),
             "maintenance": lambda: maintenance.record(binary, source, work, output),
+            "shard-move": lambda: shard_move.record(binary, work, output),
         }
         for name in args.only or NAMES:
             print(f"recording {name}", flush=True)

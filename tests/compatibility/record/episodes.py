@@ -16,8 +16,10 @@ for first in (BALANCED, EXCLUSIVE, EXCLUSIVE_BALANCED):
 # Rejections do not change a ring, so the log keeps only a few of each shape.
 MAX_REPEATS = 3
 MAX_TICK_MS = 10_000
-# A cluster has at most 256 rings, so another ring counts as this many entries.
-RING_COST = 40
+# A cluster has at most 256 rings, and the scripted entries need some of them.
+MAX_RINGS = 236
+# Another ring counts as this many entries: the first number with which the rings fit.
+RING_COSTS = [40, 160, 640, 10_000]
 # One ring stops right after each of these, so the log snapshots hold those states.
 STOP_AFTER = [
     "HandOver::Begin",
@@ -124,6 +126,22 @@ EXTERNAL = {
         "maintenance_waits_for_a_running_task_and_holds_back_the_next",
         "maintenance_takes_slots_from_an_owner_in_the_middle_of_their_copy",
         "the_limit_decides_how_many_copies_run",
+        "maintenance_ends_the_claim_of_an_incoming_copy_and_keeps_its_move",
+        "an_owner_hands_over_a_slot_whose_fence_outlasted_the_start_of_its_maintenance",
+        "a_failing_heir_is_passed_over_only_if_the_slot_keeps_its_quorum_without_it",
+    ],
+    "external::heirs": [
+        "a_drain_finishes_although_one_member_cannot_become_an_owner",
+        "a_move_returns_to_its_first_heir_if_the_incoming_member_fails_too",
+        "evening_out_ends_without_a_failing_follower_and_says_so",
+        "the_end_of_a_maintenance_cancels_its_failing_handovers",
+    ],
+    "external::large_changes": [
+        "an_abort_publishes_no_finished_slot_in_the_next_target",
+    ],
+    "external::zones": [
+        "joins_in_a_new_zone_never_put_two_replicas_in_one_zone",
+        "the_replicas_of_a_lost_zone_are_rebuilt_in_the_others_once_that_is_accepted",
     ],
     "external::refusals": ["invalid_and_repeated_task_requests_are_refused"],
     "external::repairs": [
@@ -135,8 +153,8 @@ LIFECYCLE_CANDIDATES = ["cache_balance", "cache_drops", "foreign_keys", "refill"
 LIFECYCLE_CANDIDATES += ["store_maps", "warm_up"]
 # Each run of this test plays six episodes of an external ring.
 EXTERNAL_EPISODES = "external::episode::invariants_hold_in_the_first_episodes"
-# Some tests of caches name level 5, whose rules for caches level 6 keeps.
-SIMILAR_LEVELS = [{"RaiseLevel": {"level": 5}}, scripted.START[1]]
+# Some tests of caches name level 5, whose rules for caches the later levels keep.
+SIMILAR_LEVELS = [{"RaiseLevel": {"level": level}} for level in (5, 6, 7)]
 
 
 def select(model: Model) -> list[dict[str, Any]]:
@@ -149,7 +167,11 @@ def select(model: Model) -> list[dict[str, Any]]:
     covered = {number: _covered(decisions) for number, decisions in played.items()}
     repeats: Counter[frozenset[str]] = Counter()
     entries: list[dict[str, Any]] = []
-    for ring, (number, end) in enumerate([*_prefixes(covered), *whole]):
+    choices = ([*_prefixes(covered, cost), *whole] for cost in RING_COSTS)
+    chosen = next((rings for rings in choices if len(rings) <= MAX_RINGS), None)
+    if chosen is None:
+        raise RuntimeError(f"too many rings; drop some of the {len(whole)} scenarios")
+    for ring, (number, end) in enumerate(chosen):
         for decision in _thin(played[number][:end], repeats):
             _append(entries, _rename(decision, ring, len(entries)))
     return entries
@@ -192,7 +214,9 @@ def _replay(model: Model, entries: list[dict[str, Any]]) -> list[Decision]:
     return model.replay(start + entries)[len(start) :]
 
 
-def _prefixes(covered: dict[int, list[set[str]]]) -> Iterator[tuple[int, int]]:
+def _prefixes(
+    covered: dict[int, list[set[str]]], ring_cost: int
+) -> Iterator[tuple[int, int]]:
     """Greedily yields (episode, length), preferring the fewest entries per new feature."""
     for feature in STOP_AFTER:
         end, number = min(
@@ -206,7 +230,7 @@ def _prefixes(covered: dict[int, list[set[str]]]) -> Iterator[tuple[int, int]]:
     missing = set[str]().union(*firsts.values())
     while missing:
         _, number, end = min(
-            ((end + RING_COST) / count, number, end)
+            ((end + ring_cost) / count, number, end)
             for number, seen in firsts.items()
             for count, end in enumerate((seen[f] for f in seen if f in missing), 1)
         )

@@ -24,6 +24,7 @@ OUTAGE_NODE_PORT = 11440
 SQLITE_PORT = 11450
 POSTGRES_PORT = 11460
 REPLICATED_PORT = 11470
+SHARD_PORT = 11480
 
 
 def address(port: int) -> str:
@@ -74,6 +75,10 @@ class Release:
     def spawn(self, name: str, port: int, command: list[str]) -> None:
         """Starts a daemon and waits for it to listen. Fails if the port is in use."""
         socket.create_server(("127.0.0.1", port)).close()
+        self.launch(name, command)
+        wait_until(f"{name} to listen", lambda: _is_listening(port))
+
+    def launch(self, name: str, command: list[str]) -> subprocess.Popen[bytes]:
         with (self.directory / f"{name}.log").open("ab") as log:
             self._children[name] = subprocess.Popen(
                 command,
@@ -83,7 +88,7 @@ class Release:
                 stdout=log,
                 stderr=log,
             )
-        wait_until(f"{name} to listen", lambda: _is_listening(port))
+        return self._children[name]
 
     def start(self, name: str, port: int, line: str) -> None:
         line += f" --listen {address(port)} --until-stdin-closes"

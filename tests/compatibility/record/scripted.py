@@ -12,7 +12,7 @@ Json = dict[str, Any]
 START_MS = 1_700_000_000_000
 HASHES = ["siphash-2-4", "murmur3-x64-128", "md5-64", "fnv1a-mix-64", "crc32-mix"]
 NODE = {"node": "n1", "incarnation": 1}
-START: list[Json] = [{"Init": {"cluster_id": CLUSTER_ID}}, {"RaiseLevel": {"level": 6}}]
+START: list[Json] = [{"Init": {"cluster_id": CLUSTER_ID}}, {"RaiseLevel": {"level": 7}}]
 
 
 def surround(model: Model, episodes: list[Json]) -> list[Json]:
@@ -29,6 +29,7 @@ def surround(model: Model, episodes: list[Json]) -> list[Json]:
         _create("too-early", external=True),
         {"RaiseLevel": {"level": 5}},
         _command("too-early", "External", SetMoveLimit={"moves": 8}),
+        {"RaiseLevel": {"level": 6}},
         START[1],
     ]
     before += _cache_ring("cache-timed", {"time": {"time_ms": 60_000}})
