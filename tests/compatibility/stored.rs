@@ -25,6 +25,7 @@ async fn replaying_a_recorded_log_reproduces_every_epoch() {
         "format-4/commands-log",
         "format-5/commands-log",
         "format-6/commands-log",
+        "format-7/commands-log",
     ] {
         Fixture::start(name).await.assert_checksums().await;
     }
@@ -40,6 +41,7 @@ async fn a_recorded_log_snapshot_and_later_entries_reproduce_every_epoch() {
         "format-4/commands-snapshot",
         "format-5/commands-snapshot",
         "format-6/commands-snapshot",
+        "format-7/commands-snapshot",
     ] {
         Fixture::start(name).await.assert_checksums().await;
     }

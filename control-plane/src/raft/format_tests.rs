@@ -16,13 +16,14 @@ use super::types::{LogEntry, Vote, log_id};
 use super::{StartError, log_snapshot, machine};
 
 /// The feature levels that have a recorded log.
-const RELEASED: [FeatureLevel; 6] = [
+const RELEASED: [FeatureLevel; 7] = [
     FeatureLevel(1),
     FeatureLevel(2),
     FeatureLevel(3),
     FeatureLevel(4),
     FeatureLevel(5),
     FeatureLevel(6),
+    FeatureLevel(7),
 ];
 
 fn recorded(level: FeatureLevel, name: &str) -> String {
@@ -80,6 +81,7 @@ fn the_state_hash_of_a_released_level_is_unchanged() {
         "497e4cc4301b6930f2a8229818c41bff990d7ccf49bd1f2e7b0bb4d4fd72ad4b",
         "0ac06899a06da3ee37e89183f65bcb9bbcb985c5be0bb79eed512ced487d4e6d",
         "085afca183659133771d22bd72c95d6210e1ec72e337d154a8f0255403c005d8",
+        "0fafe42c221947416c7ecd5bdb6833197f4531364fa6fab7f6739d6847a26161",
     ];
     for (level, expected) in RELEASED.into_iter().zip(hashes) {
         let text = recorded(level, "commands.snapshot.gz");
@@ -91,7 +93,7 @@ fn the_state_hash_of_a_released_level_is_unchanged() {
 #[test]
 #[ignore = "slow"]
 fn the_cached_state_hash_follows_a_log_with_every_kind_of_command() {
-    let log = recorded(FeatureLevel(6), "commands.jsonl.gz");
+    let log = recorded(FeatureLevel(7), "commands.jsonl.gz");
     let mut replayed = Inner::default();
     for (number, line) in log.lines().enumerate() {
         machine::apply(&mut replayed, decode(line).unwrap().entry());
