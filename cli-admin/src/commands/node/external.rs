@@ -66,7 +66,9 @@ pub enum ExternalCommand {
     ///
     /// The store must have fenced the old owner. No data moves.
     #[command(group = ArgGroup::new("which").required(true).args(["slots", "from"]))]
-    #[command(after_help = "Example:\n  annulus node promote shards db2 --from db1 --epoch 41")]
+    #[command(
+        after_help = "Example:\n  annulus node promote shards db2 --from db1 --generation 1 --epoch 41"
+    )]
     Promote {
         /// The new owner.
         #[command(flatten)]
@@ -80,7 +82,7 @@ pub enum ExternalCommand {
         /// The epoch that `status` showed before you asked the store; fails if another owner may have been reported since
         #[arg(long, value_parser = from_one::<u64>)]
         epoch: u64,
-        /// The generation that `status -o json` showed with that epoch; fails if the ring has been recovered since
+        /// The generation that `status -o json` showed with that epoch; fails if the ring is in another [default: 1]
         #[arg(long, value_parser = from_one::<u64>)]
         generation: Option<u64>,
     },

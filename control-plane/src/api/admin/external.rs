@@ -157,17 +157,12 @@ pub(super) async fn set_owner(
             }
         };
         let expected_term = Epoch(request.expected_term);
-        if let generation @ 1.. = request.expected_generation {
-            let checked = ring.check_history(Generation(generation), expected_term, slots[0]);
-            checked.map_err(|rejection| ApiError::Reworded {
-                rejection: Box::new(rejection),
-                message: format!(
-                    "the report is from generation {generation}, but the ring is in generation {}; read the \
-                     generation and the epoch again, and then ask the store",
-                    ring.generation.0
-                ),
-            })?;
-        }
+        let generation = Generation(request.expected_generation);
+        let checked = ring.check_history(generation, expected_term, slots[0]);
+        checked.map_err(|rejection| ApiError::Reworded {
+            rejection: Box::new(rejection),
+            message: other_history(&request.ring, generation, ring.generation),
+        })?;
         Ok(RingCommand::External(ExternalCommand::SetOwner {
             node,
             slots,
@@ -187,6 +182,20 @@ pub(super) async fn set_owner(
     let mut response = response?;
     response.notes.extend(selection);
     Ok(response)
+}
+
+fn other_history(ring: &str, reported: Generation, current: Generation) -> String {
+    let found = if reported.is_zero() {
+        format!(
+            "ring {ring} is in generation {current}, and may have used this epoch in an earlier one, so the report \
+             needs --generation (expected_generation in the API)"
+        )
+    } else {
+        format!("the report is from generation {reported}, but the ring is in generation {current}")
+    };
+    format!(
+        "{found}; read the generation and the epoch again with `annulus status {ring} -o json`, and then ask the store"
+    )
 }
 
 /// Publishes the epoch that a refused reporter needs for its next attempt. If this fails, that attempt does it again.

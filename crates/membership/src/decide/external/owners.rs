@@ -149,7 +149,8 @@ pub(super) fn redirect(
 
 impl RingState {
     /// Checks that a report about `slot` was made in the ring's current generation. Two restores of one backup use
-    /// the same epochs, so the epoch alone does not show that.
+    /// the same epochs, so the epoch alone does not show that. A report without a generation, which passes 0, is
+    /// therefore valid only in the first one.
     ///
     /// # Errors
     /// [`Rejection::StaleTerm`] if it was not.
@@ -159,7 +160,7 @@ impl RingState {
         expected: Epoch,
         slot: Slot,
     ) -> Result<(), Rejection> {
-        if generation == self.generation {
+        if generation.max(Generation(1)) == self.generation {
             return Ok(());
         }
         let found = self.epoch;

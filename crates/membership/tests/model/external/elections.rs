@@ -56,6 +56,21 @@ fn a_report_from_before_a_restore_cannot_match_a_reused_epoch() {
     recover(&mut world);
     assert_eq!(late.epoch, world.ring().epoch);
     assert!(is_stale(world.deliver(&late)), "TRUE-OWNER");
+    assert!(
+        is_stale(world.deliver(&late.without_generation())),
+        "TRUE-OWNER"
+    );
+}
+
+#[test]
+fn a_report_needs_no_generation_while_the_ring_has_had_only_one() {
+    let mut world = World::serving(3, 3);
+    let follower = world.replicas(0).remove(1);
+    elect(&mut world, 0, &follower);
+    world
+        .deliver(&world.observe(0).without_generation())
+        .unwrap();
+    assert_eq!(world.replicas(0)[0], follower);
 }
 
 #[test]

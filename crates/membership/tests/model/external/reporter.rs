@@ -14,6 +14,15 @@ pub struct Report {
     pub epoch: Epoch,
 }
 
+impl Report {
+    pub fn without_generation(&self) -> Self {
+        Self {
+            generation: Generation(0),
+            ..self.clone()
+        }
+    }
+}
+
 /// The next step of reporting one election.
 #[derive(Clone, Debug)]
 pub enum Reporter {
