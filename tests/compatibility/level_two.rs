@@ -77,6 +77,8 @@ async fn a_saved_backup_restores_and_ring_recovery_learns_of_a_later_join_from_t
         "restore",
         &backup,
         "--id=2",
+        // The fixture has the time of the host that recorded it.
+        "--ignore-clock",
         "--data-dir",
         &data_dir,
         "--advertise",

@@ -5,6 +5,7 @@ use std::{
     io::{self, BufReader, Write},
     net::SocketAddr,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use annulus_control_plane::raft::{
@@ -76,6 +77,9 @@ pub struct NewServer {
     /// Address of the new server; use one that nodes and clients already know
     #[arg(long, value_name = "HOST:PORT")]
     advertise: String,
+    /// Restore although this host's clock is behind the backup's, because the backup's was wrong
+    #[arg(long)]
+    ignore_clock: bool,
 }
 
 impl NewServer {
@@ -192,6 +196,9 @@ fn unreadable(source: &Path, error: &BackupError, otherwise: &str) -> Failure {
 
 fn restore(global: &Global, backup: &Backup, server: &NewServer) -> Result {
     let target = server.target()?;
+    if !server.ignore_clock {
+        check_clock(backup, target.now_ms)?;
+    }
     let dir = server.data_dir.display();
     backup.restore(&target).map_err(|error| match error {
         BackupError::ServerIdUsed { .. } => Failure::refused(error, "choose a higher --id"),
@@ -212,6 +219,21 @@ fn restore(global: &Global, backup: &Backup, server: &NewServer) -> Result {
     }
     eprintln!("  add servers, because this is the only one; see `annulus cluster add --help`");
     Ok(())
+}
+
+/// The new generation comes from the clock, and must exceed those that were used after the backup.
+fn check_clock(backup: &Backup, now_ms: u64) -> Result {
+    match backup.latest_time_ms().saturating_sub(now_ms) {
+        0 => Ok(()),
+        behind_ms => Err(Failure::refused(
+            format!(
+                "this host's clock is {} behind the backup's, so nodes and clients could take the restored maps \
+                 for outdated ones",
+                humantime::format_duration(Duration::from_secs(behind_ms.div_ceil(1_000)))
+            ),
+            "correct the clock; if it is right and the backup's was wrong, add --ignore-clock",
+        )),
+    }
 }
 
 #[derive(Serialize)]

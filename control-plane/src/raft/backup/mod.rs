@@ -122,6 +122,15 @@ impl Backup {
         self.created_at_ms
     }
 
+    /// The latest time that the cluster's clocks are known to have shown, in Unix milliseconds. An earlier restore
+    /// or recovery has left its time in the generations.
+    #[must_use]
+    pub fn latest_time_ms(&self) -> u64 {
+        let generations = self.state.rings.values().map(|ring| ring.generation);
+        let newest = generations.fold(self.state.generation_floor, Ord::max);
+        self.created_at_ms.max(newest.0)
+    }
+
     /// The index of the last log entry that the backup includes.
     #[must_use]
     pub fn index(&self) -> u64 {

@@ -80,6 +80,15 @@ fn error_for_an_invalid_backup_says_what_is_wrong_with_the_file() {
 }
 
 #[test]
+fn the_latest_time_includes_that_of_an_earlier_restore() {
+    let mut backup = sample();
+    backup.created_at_ms = 5_000;
+    assert_eq!(backup.latest_time_ms(), 5_000);
+    backup.state = backup.state.restored(9_000);
+    assert_eq!(backup.latest_time_ms(), 9_000);
+}
+
+#[test]
 fn a_refused_restore_writes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("notes"), "").unwrap();
