@@ -98,7 +98,7 @@ class Deployment(ABC):
         return
 
     def adopt(self) -> None:
-        self.cluster.repeat(f"ring recover {RING} --adopt")
+        self.cluster.repeat(f"ring recover {RING} --adopt --accept")
 
     def settle(self) -> None:
         """Waits until every node serves, and no change runs."""

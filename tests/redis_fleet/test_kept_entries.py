@@ -70,7 +70,10 @@ class KeptEntriesTest(unittest.TestCase):
             wait_until("n1's report", lambda: fleet.run(recover)["absent"] == ["n2"])
             self.assertTrue(fleet.run(recover)["purges"])
             assert_output([emptied], preview())
-            result = str(fleet.run(f"{recover} --adopt --absent n2"))
+            with self.assertRaisesRegex(RuntimeError, "add --accept"):
+                fleet.run(f"{recover} --adopt --absent n2")
+            self.assertEqual(held(fleet), len(ENTRIES))
+            result = str(fleet.run(f"{recover} --adopt --absent n2 --accept"))
             self.assertIn("are being emptied", result)
             self.assertNotIn("on hold", result)
             fleet.start_agent("n2")

@@ -14,7 +14,7 @@ use serde::Serialize;
 pub use self::external::survey_task;
 use super::{print_done, snapshots::EpochView};
 use crate::{
-    exit::Result,
+    exit::{Failure, Result},
     input::{Global, values::trimmed},
     output::render::{self, Render, Wide},
 };
@@ -31,6 +31,9 @@ pub struct RecoverArgs {
     /// Proceed without these members, confirming that they are stopped
     #[arg(long, requires = "ending", value_name = "NODE,..", value_delimiter = ',', value_parser = trimmed::<NodeId>)]
     pub absent: Vec<NodeId>,
+    /// Adopt even if that empties the ring's Redis servers
+    #[arg(long, requires = "adopt")]
+    pub accept: bool,
     #[command(flatten)]
     external: external::ExternalArgs,
 }
@@ -69,8 +72,22 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, args: RecoverArgs)
             },
         );
     }
+    if !args.accept {
+        check_entries_kept(admin, &args.ring).await?;
+    }
     let adopted = admin.adopt_ring(args.request(admin)).await?;
     print_done(global, &args.ring, "recovered", &adopted)
+}
+
+async fn check_entries_kept(admin: &AdminClient, ring: &RingName) -> Result {
+    let status = admin.recovery(ring).await?;
+    match status.entries.filter(|_| status.purges) {
+        Some(effect) => Err(Failure::refused(
+            format!("ring {ring} stays in recovery: {effect}"),
+            "if a node is absent, start it and repeat the command; to give up the entries, add --accept",
+        )),
+        None => Ok(()),
+    }
 }
 
 /// The printed form of [`v1::RecoveryStatus`].
@@ -147,7 +164,8 @@ impl Render for RecoveryView {
         }
         writeln!(out)?;
         self.write_nodes(out)?;
-        let adopt = format!("annulus ring recover {ring} --adopt");
+        let accept = if self.purges { " --accept" } else { "" };
+        let adopt = format!("annulus ring recover {ring} --adopt{accept}");
         if self.absent.is_empty() {
             return writeln!(out, "\nnext: run `{adopt}`");
         }
