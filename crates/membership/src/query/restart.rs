@@ -57,7 +57,7 @@ pub fn assess_without(
     now_ms: u64,
 ) -> Result<Restart, Rejection> {
     if ring.capabilities().has_movers {
-        return assess_external(ring, requested);
+        return assess_external(ring, reports, requested, now_ms);
     }
     let is_running = |node: &NodeId| {
         ring.members
@@ -90,10 +90,21 @@ pub fn assess_without(
     Ok(answer)
 }
 
-/// Answers from the availability that operators have recorded, and from the moves.
-fn assess_external(ring: &RingState, requested: &BTreeSet<NodeId>) -> Result<Restart, Rejection> {
+/// Answers from the availability that operators have recorded, the movers' probes and the moves.
+fn assess_external(
+    ring: &RingState,
+    reports: &Reports,
+    requested: &BTreeSet<NodeId>,
+    now_ms: u64,
+) -> Result<Restart, Rejection> {
     let is_running = |node: &NodeId| !ring.is_down(node);
-    let up = |node: &NodeId| is_running(node) && !ring.maintenance.contains_key(node);
+    let is_unreachable = |node: &NodeId| {
+        let member = ring.members.get(node);
+        member.is_some_and(|member| reports.movers.probes.error(member, now_ms).is_some())
+    };
+    let up = |node: &NodeId| {
+        is_running(node) && !ring.maintenance.contains_key(node) && !is_unreachable(node)
+    };
     let mut answer = batches(ring, up, is_running, requested)?;
     let asked = ring
         .members

@@ -83,7 +83,8 @@ impl StoreProbes {
             })
     }
 
-    fn error(&self, member: &Member, now_ms: u64) -> Option<&str> {
+    /// One of the failures to reach `member`, unless a mover has reached it.
+    pub(crate) fn error(&self, member: &Member, now_ms: u64) -> Option<&str> {
         let rounds = self.0.values();
         let errors: Option<Vec<&str>> = rounds
             .filter(|round| now_ms.saturating_sub(round.at_ms) < STORE_PROBE_TTL_MS)

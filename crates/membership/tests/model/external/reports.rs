@@ -4,6 +4,7 @@ use annulus_membership::{
     RingConfig,
     condition::{Code, conditions, suited_members},
     reports::{STORE_PROBE_TTL_MS, StoreProbe},
+    restart,
 };
 use annulus_ring::Availability;
 
@@ -47,6 +48,21 @@ fn an_owner_that_is_marked_down_is_not_also_unreachable() {
     probe(&mut world, 1, Some("refused"));
     world.mark(&id("n0"), Availability::Down).unwrap();
     assert!(has(&world, Code::OwnerDown) && !has(&world, Code::OwnerUnreachable));
+}
+
+#[test]
+fn a_restart_does_not_count_on_a_store_that_no_mover_reaches() {
+    let mut world = World::serving(3, 3);
+    for (error, may_stop) in [(None, true), (Some("refused"), false)] {
+        probe(&mut world, 1, error);
+        let answer = restart::assess(
+            world.ring(),
+            &world.reports,
+            &[id("n1")].into(),
+            world.now_ms,
+        );
+        assert_eq!(answer.unwrap().together, may_stop, "AVAILABLE");
+    }
 }
 
 #[test]
