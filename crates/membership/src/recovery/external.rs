@@ -5,6 +5,8 @@
 mod deposed;
 mod install;
 mod notes;
+mod outdated;
+mod settings;
 mod slots;
 mod survey;
 
@@ -57,6 +59,7 @@ pub fn rebuild(
         .survey_token()
         .ok_or(Rejection::NotRecovering { ring })?;
     let surveys = Surveys::check(known, token, surveys, absent)?;
+    settings::check(&surveys)?;
     let placed = slots::place(&surveys)?;
     let ring = install::ring(state, &surveys, &placed, token.generation)?;
     commit::check(state, name, &ring)?;

@@ -164,6 +164,8 @@ pub(crate) struct Rules {
     pub(crate) keeps_balance_measure: bool,
     /// Whether an external ring records every report of an owner, and accepts one that names an outgoing replica.
     pub(crate) orders_elections: bool,
+    /// Whether an external ring records the token of each slot's last activation.
+    pub(crate) records_activations: bool,
     /// Whether the bootstrap of an external ring warns if it has too few slots.
     pub(crate) warns_of_few_slots: bool,
     /// Whether each move of an external ring takes its incoming member from a zone that the slot would otherwise lack.
@@ -221,6 +223,7 @@ const LEVEL_1: Rules = Rules {
     refills_replicas: false,
     keeps_balance_measure: false,
     orders_elections: false,
+    records_activations: false,
     warns_of_few_slots: false,
     spreads_each_move: false,
     interrupts_copies: false,
@@ -287,7 +290,10 @@ const LEVEL_7: Rules = Rules {
     ..LEVEL_6
 };
 /// Not released yet.
-const LEVEL_8: Rules = LEVEL_7;
+const LEVEL_8: Rules = Rules {
+    records_activations: true,
+    ..LEVEL_7
+};
 
 const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [
     LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7, LEVEL_8,

@@ -114,12 +114,15 @@ pub(super) fn finish(
             events.push(ExternalEvent::Switched(id).into());
             events.push(ExternalEvent::Claimed(id, claim).into());
         }
-        // The activation has overruled any earlier election whose report is still on its way.
-        (Task::Activate, ..)
-            if state.rules().orders_elections && !slot_move.is_first_activation() =>
-        {
-            let is_replicated = ring.config.replication.rf > 1;
-            events.extend(is_replicated.then(|| super::owners::confirm(ring, &slot_move.slots)));
+        (Task::Activate, ..) if !slot_move.is_first_activation() => {
+            // The activation has overruled any earlier election whose report is still on its way.
+            if state.rules().orders_elections && ring.config.replication.rf > 1 {
+                events.push(super::owners::confirm(ring, &slot_move.slots));
+            }
+            if state.rules().records_activations {
+                let slots = slot_move.slots.clone();
+                events.push(ExternalEvent::Activated(token.counter, slots).into());
+            }
         }
         (Task::Delete, _, Some(node))
             if drained(ring, node).is_some() && ring.external.deletions(node).eq([id]) =>

@@ -27,6 +27,7 @@ impl RingState {
             ExternalEvent::Claimed(id, claim) => self.claim(*id, claim, wall_ms),
             ExternalEvent::Done(id, cursor) => self.complete(*id, cursor.as_ref(), now_ms, wall_ms),
             ExternalEvent::Switched(id) => self.switch(*id),
+            ExternalEvent::Activated(counter, slots) => self.record_activation(*counter, slots),
             ExternalEvent::Failed {
                 id,
                 error,

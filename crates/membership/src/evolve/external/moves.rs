@@ -191,6 +191,14 @@ impl RingState {
         self.external.moves.insert(id, slot_move);
     }
 
+    pub(super) fn record_activation(&mut self, counter: u64, slots: &[Slot]) {
+        let activations = &mut self.external.activations;
+        activations.resize(self.slots.slot_count(), 0);
+        for slot in slots {
+            activations[slot.index()] = counter;
+        }
+    }
+
     pub(super) fn fail(
         &mut self,
         id: MoveId,

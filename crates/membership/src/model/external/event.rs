@@ -18,6 +18,8 @@ pub enum ExternalEvent {
     Done(MoveId, Option<String>),
     /// A move's new replica sets entered the slot table.
     Switched(MoveId),
+    /// The stores have saved the token with this counter as the activation of these slots.
+    Activated(u64, Vec<Slot>),
     /// An attempt at a move's task failed.
     Failed {
         /// The move.
@@ -79,6 +81,7 @@ impl ExternalEvent {
             | Self::Opened(_)
             | Self::Claimed(..)
             | Self::Done(..)
+            | Self::Activated(..)
             | Self::Failed { .. }
             | Self::Outdated(_)
             | Self::Interrupted(_)

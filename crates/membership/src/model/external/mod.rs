@@ -91,6 +91,10 @@ pub struct External {
     /// the members of its slot's replica set, so it changes no read or write set.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub finished: BTreeMap<Slot, List>,
+    /// For each slot, the [`Token::counter`] of the activation that ended its last move in this generation, or 0.
+    /// Empty until one is recorded. A recovery uses it to recognize stores that have gone back in time.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub activations: Vec<u64>,
 }
 
 /// An owner that lost a slot in an election. Its own records may still say that it owns the slot.

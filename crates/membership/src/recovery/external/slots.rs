@@ -87,6 +87,7 @@ fn place_slot<'a>(
         .filter(|record| record.state == SlotState::Fenced);
     let is_current = is_certain
         && owner == last[0]
+        && !surveys.is_outdated(slot, &last)
         && fence.is_none_or(|fence| is_unswitched(fence, records, &set, set == last));
     if !is_current {
         set.sort_by_key(|node| {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{Endpoint, NodeId, Slot, Weight, Zone};
 
-use super::cannot_adopt;
+use super::{cannot_adopt, outdated::Pending};
 use crate::model::{
     MAX_MEMBERS, Rejection, RingState,
     external::{Origin, Token},
@@ -84,6 +84,7 @@ pub(super) struct Surveys<'a> {
     pub absent: BTreeSet<&'a NodeId>,
     /// The members that still await the bootstrap's activation, by both their own and the servers' account.
     pub unactivated: BTreeSet<&'a NodeId>,
+    pub pending: Pending<'a>,
 }
 
 impl<'a> Surveys<'a> {
@@ -108,6 +109,7 @@ impl<'a> Surveys<'a> {
             by_slot: vec![Records::new(); known.slots.slot_count()],
             absent: absent.iter().collect(),
             unactivated: BTreeSet::new(),
+            pending: Pending::of(known),
         };
         let mut addresses = BTreeMap::new();
         for survey in surveys {

@@ -216,6 +216,33 @@ fn outdated_or_contradictory_surveys_are_refused() {
 }
 
 #[test]
+fn a_ring_that_is_created_again_must_have_the_settings_that_the_records_imply() {
+    let assess = |rf, stores, slots, absent| {
+        let mut world = declared(rf);
+        restore(&mut world);
+        let mut all = surveys(&world, stores);
+        all.pop();
+        for survey in &mut all {
+            survey.records[0].slots.truncate(slots);
+        }
+        rebuild(&world.state, &world.ring, &all, &nodes(absent))
+    };
+    let three = "a serving 4 =ab, b serving 4 =ab, c serving 1 =ca";
+    assert_refused(
+        assess(1, "a serving 1", 8, ""),
+        "record 8 slots, but the ring has 16",
+    );
+    assert_refused(
+        assess(3, three, 16, ""),
+        "record 2 replica(s) per slot, but the ring has 3",
+    );
+    assert_refused(assess(1, three, 16, ""), "expected at most 1");
+    assess(2, three, 16, "").unwrap();
+    assess(3, "a serving 4 =ab, b serving 4 =ab", 16, "").unwrap();
+    assert_eq!(assess(1, "a serving 1", 8, "b").unwrap().lost.count(), 8);
+}
+
+#[test]
 fn an_adoption_fails_if_the_recovery_has_begun_again() {
     let mut world = restored(1);
     let rebuilt = assess(&world, "a serving 1", "").unwrap();

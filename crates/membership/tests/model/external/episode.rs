@@ -14,11 +14,13 @@ use super::{
     invariants::{check_settled, check_store, is_idle},
     operator::{drain, join, remove, remove_accepting},
     reporter::{Report, Reporter},
+    restored_stores::StoreBackups,
     suite::{World, config, id, token},
 };
 use crate::{run::number, variants};
 
 const STEPS: u64 = 1_000;
+const REHEARSAL_INTERVAL: u64 = 100;
 const MAX_MOVERS: usize = 4;
 
 struct Episode {
@@ -63,7 +65,13 @@ impl Episode {
             reporters: Vec::new(),
             repeats: Vec::new(),
         };
-        (0..STEPS).for_each(|_| episode.step());
+        let mut backups = StoreBackups::new(seed << 32 | number);
+        for step in 1..=STEPS {
+            episode.step();
+            if step % REHEARSAL_INTERVAL == 0 {
+                backups.rehearse_recovery(&mut episode.world);
+            }
+        }
         episode.calm();
         episode.world.suite.seen
     }
@@ -123,7 +131,10 @@ impl Episode {
             return;
         };
         if let Reporter::Sends(report) = &reporter {
-            self.repeats.push(report.clone());
+            self.repeats.push(match report.slot % 2 {
+                0 => report.clone(),
+                _ => report.without_generation(),
+            });
         }
         self.reporters.extend(reporter.step(&mut self.world));
     }
@@ -474,7 +485,7 @@ fn every_promise_holds_on_external_rings() {
         Realign, Abort, Pause, Hold, DiscardRetained, Forget, Availability, Maintain, SetBalance, Balance, Adopt, the outgoing replica is elected, request Sealed, request Moved, \
         request Unreachable, a slot returns, recovery while fenced, catch_up to copy, unfence to copy, \
         unfence to catch_up, fence to catch_up, copy to cancel, catch_up to cancel, fence to cancel, \
-        unfence to cancel, cancel to delete, activate to delete";
+        unfence to cancel, cancel to delete, activate to delete, restored stores miss an activation";
     let named = cases
         .split(", ")
         .chain(variants::of::<ExternalCommand>().iter().copied());

@@ -20,6 +20,7 @@ mod refusals;
 mod repairs;
 mod reporter;
 mod reports;
+mod restored_stores;
 mod suite;
 mod upgrade;
 mod zones;
