@@ -77,6 +77,17 @@ class MistakeTest(RingCase):
         self.assertEqual(fence.exit_code(), 65)
         self.assert_joins()
 
+    def test_a_ring_that_is_created_again_with_another_seed_cannot_be_recovered(
+        self,
+    ) -> None:
+        self.bootstrap("0-7,db1\n8-15,db2\n")
+        self.settle()
+        self.annulus(f"ring delete {RING} --yes --force")
+        settings = "--slot-bits 4 --hash-tags=false --seed 7"
+        self.annulus(f"ring create {RING} --external --recover {settings}")
+        with self.assertRaisesRegex(AssertionError, "seed=0.*but the ring has.*seed=7"):
+            self.recover()
+
     def assert_joins(self) -> None:
         self.settle()
         wait_until("the deletions", lambda: not self.moves())

@@ -12,6 +12,7 @@ from rpc import Json, Refused
 COPY_AGAIN = 65
 NOT_SERVING = "absent staged fenced retained"
 ANY = f"serving {NOT_SERVING}"
+SETTINGS = ["slot_bits", "hash", "seed", "hash_tags"]
 SERVING = {"state": "serving", "to_node": "", "to_address": ""}
 
 
@@ -25,6 +26,7 @@ class Mover:
         task, name = self.task, f"{member['node']} at {member['address']}"
         request = {
             "identity": f"{task['cluster']}/{task['ring']}/{member['node']}",
+            "settings": " ".join(f"{key}={task[key]}" for key in SETTINGS),
             "token": [task["token"]["generation"], task["token"]["counter"]],
             "slots": task["slots"],
             "states": states.split(),

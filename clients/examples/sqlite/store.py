@@ -21,6 +21,7 @@ SCHEMA = """
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = FULL;
 CREATE TABLE IF NOT EXISTS identity (name TEXT);
+CREATE TABLE IF NOT EXISTS settings (settings TEXT);
 CREATE TABLE IF NOT EXISTS slots (slot INTEGER PRIMARY KEY, record TEXT);
 CREATE TABLE IF NOT EXISTS items (
     slot INTEGER NOT NULL, key TEXT NOT NULL, value TEXT, version INTEGER NOT NULL,
@@ -115,13 +116,14 @@ class Store:
     def _guard(
         self,
         identity: str,
+        settings: str,
         token: list[int] | None,
         slots: list[int],
         states: list[str],
         unnamed: str = "refuse",
     ) -> dict[int, Json]:
         """Checks the identity, the token and the slots' states, and raises the token."""
-        self._check_identity(identity, unnamed)
+        self._check_identity(identity, settings, unnamed)
         records = {slot: self._record(slot) for slot in slots}
         highest = max((record["token"] for record in records.values()), default=[0, 0])
         if token and token < highest:
@@ -136,17 +138,20 @@ class Store:
                 self._save(slot, record)
         return records
 
-    def _check_identity(self, expected: str, unnamed: str) -> None:
+    def _check_identity(self, expected: str, settings: str, unnamed: str) -> None:
         """`unnamed` says what to do without one: refuse, allow, adopt or adopt_if_empty."""
         if found := self._one("SELECT name FROM identity"):
             if found != expected:
                 raise Refused(f"is {found}, expected {expected}")
+            if (own := self._one("SELECT * FROM settings")) and own != settings:
+                raise Refused(f"stores its keys by {own}, but the ring has {settings}")
         elif unnamed == "refuse":
             raise Refused("belongs to no ring")
         elif unnamed == "adopt_if_empty" and self._one("SELECT 1 FROM items"):
             raise Refused("has rows, but belongs to no ring")
         elif unnamed != "allow":
             self._db.execute("INSERT INTO identity VALUES (?)", (expected,))
+            self._db.execute("INSERT INTO settings VALUES (?)", (settings,))
 
     def _record(self, slot: int) -> Json:
         stored = self._one("SELECT record FROM slots WHERE slot = ?", slot) or "{}"

@@ -168,13 +168,16 @@ async fn a_recovery_finds_a_new_member_and_gives_up_a_lost_one() {
 #[tokio::test]
 async fn a_ring_that_is_created_for_a_recovery_publishes_no_empty_map() {
     let cluster = Cluster::start(crate::BINARY).await;
-    expect(
-        &cluster,
-        "ring create r --external --slot-bits 4 --recover",
-        0,
-        "in recovery",
-    )
-    .await;
+    for (flags, code, text) in [
+        ("--slot-bits 4", 2, "--hash-tags=false"),
+        ("--slot-bits 5 --hash-tags", 0, "in recovery"),
+    ] {
+        let line = format!("ring create r --external --recover {flags}");
+        expect(&cluster, &line, code, text).await;
+    }
+    expect(&cluster, "ring delete r --yes", 0, "").await;
+    let create = "ring create r --external --recover --slot-bits 4 --hash-tags=false";
+    expect(&cluster, create, 0, "in recovery").await;
     expect(&cluster, "lookup r key", 3, "recovery").await;
     write(&cluster, "program", PROGRAM);
     write(
@@ -215,4 +218,39 @@ async fn a_survey_names_only_the_last_destination_of_a_slot() {
     let survey = "mover --ring r --exec sh --survey @members -- @program";
     let ran = expect(&cluster, survey, 0, "newest at").await;
     assert!(!ran.stderr.contains("drained"), "{ran:?}");
+}
+
+#[tokio::test]
+async fn a_recovered_ring_needs_the_generation_in_reports_and_a_later_clock_in_restores() {
+    let cluster = Cluster::start(crate::BINARY).await;
+    // As a time, this generation is in the year 2096.
+    let generation = 4_000_000_000_000_u64;
+    let begin = format!("ring recover r --begin --generation {}", generation - 1);
+    for line in [
+        "ring create r --external --rf 2 --slot-bits 4",
+        "node add r a --address 127.0.0.1:1 --zone z1",
+        "node add r b --address 127.0.0.1:2 --zone z2",
+        "ring bootstrap r",
+        &begin,
+        "ring recover r --no-mover --adopt",
+        "backup save @backup",
+    ] {
+        expect(&cluster, line, 0, "").await;
+    }
+    let epoch = cluster.epoch("r").await;
+    let promote = format!("node promote r b --from a --epoch {epoch}");
+    expect(&cluster, &promote, 3, "needs --generation").await;
+    let promote = format!("{promote} --generation {generation}");
+    expect(&cluster, &promote, 0, "promoted").await;
+
+    let restore = "backup restore @backup --data-dir @restored --id 9 --advertise 127.0.0.1:1";
+    expect(&cluster, restore, 3, "behind the backup's").await;
+    assert!(!cluster.dir().join("restored").exists());
+    expect(
+        &cluster,
+        &format!("{restore} --ignore-clock"),
+        0,
+        "restored",
+    )
+    .await;
 }

@@ -49,6 +49,9 @@ pub struct CreateArgs {
     #[arg(long, conflicts_with_all = ["exclusive", "bootstrap_with"])]
     pub external: bool,
     /// With --external: start in recovery, because the stores hold a ring that the servers have lost
+    ///
+    /// Repeat the ring's original --slot-bits, --rf, --hash and --seed, and pass --hash-tags or
+    /// --hash-tags=false.
     #[arg(long, requires = "external")]
     pub recover: bool,
     /// Divide the hash space into 2^K slots; K is 8 with --external
@@ -76,8 +79,8 @@ pub struct CreateArgs {
     #[arg(long, default_value = "xxh3-64")]
     pub hash: String,
     /// Hash only the {tag} of keys that have one, so that keys with the same tag share a slot
-    #[arg(long)]
-    pub hash_tags: bool,
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub hash_tags: Option<bool>,
     /// Hash seed
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
@@ -151,7 +154,7 @@ pub fn create_request(args: &CreateArgs) -> v1::CreateRingRequest {
         r: r.into(),
         hash: args.hash.clone(),
         seed: args.seed,
-        hash_tags: args.hash_tags || args.redis,
+        hash_tags: args.hash_tags.unwrap_or(args.redis),
         soak_ms: args.soak.map(millis),
         grace_ms: args.grace.map(millis),
         accept: args.accept,
@@ -200,6 +203,8 @@ fn check_implied(args: &CreateArgs, mode: &str) -> Result {
         ("--kind", "durable".to_owned(), "cache")
     } else if args.exclusive && args.rf != 1 {
         ("--rf", args.rf.to_string(), "1")
+    } else if args.redis && args.hash_tags == Some(false) {
+        ("--hash-tags", "false".to_owned(), "true")
     } else {
         return Ok(());
     };
@@ -231,6 +236,15 @@ where
 }
 
 pub(super) async fn create(global: &Global, admin: &AdminClient, args: &CreateArgs) -> Result {
+    if args.recover && args.hash_tags.is_none() {
+        return Err(Failure::usage(
+            format!(
+                "--recover needs to know whether ring {} had hash tags, because a wrong setting hides its keys",
+                args.ring
+            ),
+            "add --hash-tags or --hash-tags=false, and repeat the original --slot-bits, --rf, --hash and --seed",
+        ));
+    }
     if args.exclusive {
         check_implied(args, "--exclusive")?;
     } else if args.redis {
