@@ -167,11 +167,8 @@ fn slots_that_left_and_returned_are_lost_with_a_backup_from_before() {
 
 #[test]
 fn a_backup_from_before_the_last_recovery_is_outdated() {
-    let mut world = World::serving(1, 2);
-    let backup = back_up(&world);
-    let surveys;
-    (world, surveys) = surveyed(&world);
-    world.adopt(&surveys);
+    let (mut world, backup) = surveyed(&World::serving(1, 2));
+    world.adopt(&backup);
     assert!(lost(&world, &[], &[]).unwrap().is_empty());
     world.work(None);
     let expected = slots_of(&world, &id("n0"));
