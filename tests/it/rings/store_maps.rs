@@ -175,7 +175,7 @@ async fn a_ring_that_is_created_for_a_recovery_publishes_no_empty_map() {
         let line = format!("ring create r --external --recover {flags}");
         expect(&cluster, &line, code, text).await;
     }
-    expect(&cluster, "ring delete r --yes", 0, "").await;
+    expect(&cluster, "ring delete r --yes --force", 0, "").await;
     let create = "ring create r --external --recover --slot-bits 4 --hash-tags=false";
     expect(&cluster, create, 0, "in recovery").await;
     expect(&cluster, "lookup r key", 3, "recovery").await;
