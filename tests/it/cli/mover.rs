@@ -33,7 +33,12 @@ struct Rig {
 }
 
 impl Rig {
+    /// The mover does not probe, because the members have no stores.
     async fn start(setup: Setup, settings: &str) -> Self {
+        Self::with_settings(setup, &format!("probe_stores = false\n{settings}")).await
+    }
+
+    async fn with_settings(setup: Setup, settings: &str) -> Self {
         let cluster = Cluster::initialize(Cluster::set_up(BINARY, 1, setup)).await;
         let (dir, probes) = (cluster.dir(), format!("127.0.0.1:{}", ports::free()));
         let config = format!(
@@ -201,17 +206,15 @@ async fn a_mover_that_can_never_work_exits_with_the_reason() {
 }
 
 #[tokio::test]
-async fn a_probing_mover_tells_the_leader_of_a_dead_owner() {
-    let mut rig = Rig::start(Setup::default(), "probe_stores = true").await;
+async fn a_default_mover_tells_the_leader_of_a_dead_owner() {
+    let mut rig = Rig::with_settings(Setup::default(), "").await;
     let created = rig.run("ring create shards --external").await.done();
     assert!(
         created.stderr.contains("256 slots suit up to 64 member(s)"),
         "{created:?}"
     );
-    let declare = format!(
-        "node add shards db1 --address 127.0.0.1:{} --zone z1",
-        ports::free()
-    );
+    let store = format!("127.0.0.1:{}", ports::free());
+    let declare = format!("node add shards db1 --address {store} --zone z1");
     for line in [&declare, "ring bootstrap shards"] {
         let _ = rig.run(line).await.done();
     }
@@ -232,6 +235,14 @@ async fn a_probing_mover_tells_the_leader_of_a_dead_owner() {
             "{report:?}"
         );
     }
+    let _store = std::net::TcpListener::bind(store).expect("a free port");
+    until(STARTUP_TIMEOUT, "the store's return", || async {
+        let ring = rig.cluster.show(RING).await;
+        (ring["health"] != "critical")
+            .then_some(())
+            .ok_or(ring.to_string())
+    })
+    .await;
 }
 
 #[tokio::test]

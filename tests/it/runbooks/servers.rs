@@ -97,7 +97,7 @@ async fn nodes_and_movers_find_new_servers_when_the_only_known_one_dies_at_once(
         site.execute(line).await;
     }
     let line = format!(
-        "mover --ring shards --exec true --endpoints {}",
+        "mover --ring shards --exec true --probe-stores=false --endpoints {}",
         site.address(1)
     );
     let args = line.split(' ').map(str::to_owned).collect();

@@ -130,7 +130,7 @@ async fn start_mover(cluster: &Cluster) -> (Process, Tasks) {
         "mover",
         cluster.binary(),
         cluster.dir(),
-        vec!["mover".to_owned()],
+        vec!["mover".to_owned(), "--probe-stores=false".to_owned()],
     );
     mover.set_option("--ring", RING);
     mover.set_option("--exec", &program.to_string_lossy());

@@ -63,9 +63,9 @@ pub struct CommonArgs {
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     #[serde(rename = "metrics_listen")]
     metrics: Option<SocketAddr>,
-    /// Test the stores' ports every 15 s, for the ring's health and --metrics
-    #[arg(long)]
-    probe_stores: bool,
+    /// Test the stores' ports every 15 s, for the ring's health and --metrics [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    probe_stores: Option<bool>,
     /// Exit when standard input closes (for child processes)
     #[arg(long, hide = true)]
     until_stdin_closes: bool,
@@ -87,8 +87,7 @@ impl CommonArgs {
     pub fn load(mut self, global: &Global, keys: Keys) -> Result<Daemon> {
         let file = File::load(self.config.as_deref(), keys)?;
         let stored: Self = file.parse()?;
-        fill!(self, stored; ring, name, fence_timeout, copy_timeout, stop_timeout, lease, metrics);
-        self.probe_stores |= stored.probe_stores;
+        fill!(self, stored; ring, name, fence_timeout, copy_timeout, stop_timeout, lease, metrics, probe_stores);
         let ring = required(self.ring.take(), "--ring", "ring")?;
         let mut config = Config::new(ring, self.name.take().unwrap_or_else(default_name));
         config.fence_timeout = self.fence_timeout.unwrap_or(config.fence_timeout);
@@ -144,7 +143,7 @@ impl Daemon {
         let health = Health::new(Default::default());
         let mut registry = metrics::registry(watcher.clone());
         mover.metrics().register(&mut registry);
-        if let Some(watcher) = watcher.clone().filter(|_| self.args.probe_stores) {
+        if let Some(watcher) = watcher.clone().filter(|_| self.probes_stores()) {
             health.spawn(
                 "store probes",
                 stores::monitor(watcher, admin, &mut registry),
@@ -176,10 +175,14 @@ impl Daemon {
         })
     }
 
+    fn probes_stores(&self) -> bool {
+        self.args.probe_stores.unwrap_or(true)
+    }
+
     /// Only a watch stream tells `dial` which servers are revoked, and so must not hand out tasks.
     /// The probes of the stores need one for their addresses.
     fn watch(&self, dial: &Dial) -> Result<Option<Client>> {
-        if dial.credentials().is_none() && !self.args.probe_stores {
+        if dial.credentials().is_none() && !self.probes_stores() {
             return Ok(None);
         }
         let mut builder = Client::builder(&self.config.ring)
@@ -220,6 +223,19 @@ mod tests {
         assert_eq!(daemon.config.fence_timeout, Duration::from_secs(2));
         assert_eq!(daemon.config.copy_timeout, Some(Duration::from_secs(3)));
         assert_eq!(daemon.global.endpoints, ["a:1"]);
+    }
+
+    #[test]
+    fn stores_are_probed_unless_the_flag_or_else_the_file_opts_out() {
+        for (flags, text, expected) in [
+            ("", "", true),
+            ("--probe-stores=false", "probe_stores = true", false),
+            ("", "probe_stores = false", false),
+            ("--probe-stores", "probe_stores = false", true),
+        ] {
+            let daemon = load(&format!("--ring shards {flags}"), text).expect("complete");
+            assert_eq!(daemon.probes_stores(), expected, "{flags} {text}");
+        }
     }
 
     #[test]

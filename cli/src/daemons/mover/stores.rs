@@ -1,4 +1,4 @@
-//! `--probe-stores`: an external ring has no agents, so no other daemon notices a dead store.
+//! Probes the stores. An external ring has no agents, so no other daemon notices a dead store.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -17,6 +17,8 @@ use tokio::{
 use tracing::warn;
 
 const INTERVAL: Duration = Duration::from_secs(15);
+/// How often an unreachable store is tried again, so that its return shows promptly.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CONCURRENT_PROBES: usize = 64;
 
@@ -47,6 +49,8 @@ pub fn monitor(
                     .get_or_create(&labels)
                     .set(result.error.is_none().into());
             }
+            let failed = results.iter().filter(|result| result.error.is_some());
+            let failed = failed.map(|result| result.node.clone()).collect();
             let request = v1::AuditStoresRequest {
                 ring: client.ring().to_string(),
                 probes: Some(v1::StoreProbes {
@@ -56,12 +60,32 @@ pub fn monitor(
                 ..Default::default()
             };
             // The gauge must stay current while the servers are down.
-            let (reported, ()) = tokio::join!(
+            let (reported, _) = tokio::join!(
                 timeout(INTERVAL, admin.audit_stores(request)),
-                sleep(INTERVAL)
+                timeout(INTERVAL, first_return(&client, failed))
             );
             if let Ok(Err(error)) = reported {
                 warn!(%error, "cannot report the probes of the stores");
+            }
+        }
+    }
+}
+
+/// Resolves once one of the `failed` nodes accepts a connection.
+async fn first_return(client: &Client, failed: BTreeSet<String>) {
+    if failed.is_empty() {
+        return std::future::pending().await;
+    }
+    loop {
+        sleep(RETRY_INTERVAL).await;
+        let mut retried = owners(client);
+        retried.retain(|owner| failed.contains(owner.node_id.as_str()));
+        let mut probes = stream::iter(retried)
+            .map(probe)
+            .buffer_unordered(CONCURRENT_PROBES);
+        while let Some(result) = probes.next().await {
+            if result.error.is_none() {
+                return;
             }
         }
     }

@@ -99,7 +99,15 @@ async fn run(rings: usize) -> Costs {
 
 fn start_mover(rig: &Rig, ring: &str) -> Process {
     let cluster = &rig.cluster;
-    let args = ["mover", "--ring", ring, "--exec", "cat"].map(str::to_owned);
+    let args = [
+        "mover",
+        "--ring",
+        ring,
+        "--exec",
+        "cat",
+        "--probe-stores=false",
+    ]
+    .map(str::to_owned);
     let mut mover = Process::new(ring, cluster.binary(), cluster.dir(), args.into());
     mover.set_option("--endpoints", &cluster.endpoints.join(","));
     mover.start();
