@@ -364,6 +364,8 @@ impl From<&Member> for v1::MemberSection {
             tokens: Vec::new(),
             bucket: None,
             service: String::new(),
+            received_generation: 0,
+            received_counter: 0,
         }
     }
 }

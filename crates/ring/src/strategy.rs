@@ -259,6 +259,8 @@ pub struct Placement {
     /// How many slots in the transition's target have already moved. An external ring keeps them there
     /// during a large change, so that the target need not be sent again after each move.
     pub finished_slots: usize,
+    /// External rings: for each member, the generation and counter of the fence that last switched slots to it.
+    pub received: BTreeMap<NodeId, (crate::Generation, u64)>,
 }
 
 impl Placement {

@@ -638,6 +638,12 @@ pub struct MemberSection {
     /// HOST:PORT at which applications reach the member's service. Empty = none.
     #[prost(string, tag = "11")]
     pub service: ::prost::alloc::string::String,
+    /// External rings, from feature level 8: the token of the fence that last switched slots to this member. A store
+    /// that has no record of that move was restored from before it. Zero = none since the bootstrap or recovery.
+    #[prost(uint64, tag = "12")]
+    pub received_generation: u64,
+    #[prost(uint64, tag = "13")]
+    pub received_counter: u64,
 }
 /// Up to 1,024 consecutive slots.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -91,6 +91,7 @@ impl Encoder<'_> {
             old_placement.tokens.get(node) == placement.tokens.get(node)
                 && old_placement.buckets.get(node) == placement.buckets.get(node)
                 && old_placement.services.get(node) == placement.services.get(node)
+                && old_placement.received.get(node) == placement.received.get(node)
         };
         let mut old = old_members.iter().zip(1..).peekable();
         for member in members {
@@ -160,7 +161,10 @@ fn section(message: &impl prost::Message) -> Bytes {
 
 fn member_section(member: &Member, placement: &Placement) -> Bytes {
     let tokens = placement.tokens.get(&member.node_id).into_iter().flatten();
+    let received = placement.received.get(&member.node_id);
     section(&v1::MemberSection {
+        received_generation: received.map_or(0, |(generation, _)| generation.0),
+        received_counter: received.map_or(0, |(_, counter)| *counter),
         tokens: tokens.map(|token| token.0).collect(),
         bucket: placement.buckets.get(&member.node_id).copied(),
         service: placement

@@ -1,12 +1,25 @@
 //! Reads a snapshot's strategy, tokens and buckets on demand. Routing never decodes them.
 
-use annulus_ring::{Epoch, Placement, Strategy, Token};
+use annulus_ring::{Epoch, Generation, Placement, Strategy, Token};
+use bytes::Bytes;
+use prost::Message;
 
 use super::{
     DecodeError,
     decode::{field, section, shape},
 };
 use crate::{convert, v1};
+
+/// Part of [`v1::MemberSection`].
+#[derive(Message)]
+struct MemberReceived {
+    #[prost(bytes = "bytes", tag = "1")]
+    node_id: Bytes,
+    #[prost(uint64, tag = "12")]
+    generation: u64,
+    #[prost(uint64, tag = "13")]
+    counter: u64,
+}
 
 /// The strategy, tokens, buckets and services of a verified snapshot. O(members + tokens).
 ///
@@ -20,6 +33,14 @@ pub fn placement(message: &v1::SnapshotBytes) -> Result<Placement, DecodeError> 
     placement.finished_slots = header
         .transition
         .map_or(0, |transition| transition.finished_slots as usize);
+    for at in 1..=header.member_count as usize {
+        let member: MemberReceived = section(message, at)?;
+        if member.counter != 0 {
+            let node = convert::node_id("node_id", &String::from_utf8_lossy(&member.node_id));
+            let token = (Generation(member.generation), member.counter);
+            placement.received.insert(field(at, node)?, token);
+        }
+    }
     if header.strategy.is_empty() {
         return Ok(placement);
     }

@@ -225,6 +225,8 @@ fn placed(snapshot: &Snapshot, rng: &mut Rng) -> Placement {
         let token = Token((draw == 0).into());
         placement.tokens.insert(node.clone(), vec![token]);
         placement.buckets.insert(node.clone(), (draw == 1).into());
+        let received = (draw == 3).then(|| (node.clone(), (snapshot.generation, 7)));
+        placement.received.extend(received);
         services.extend((draw == 2).then(|| (node.clone(), member.endpoint.clone())));
     }
     placement.services = services.into_iter().collect();
