@@ -4,7 +4,7 @@ mod kills;
 mod load;
 mod rig;
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use annulus_counter::{node::Disk, subscriber::Counters};
 use annulus_tests::{
@@ -169,6 +169,69 @@ async fn check_reports_a_restored_and_a_wiped_node_and_a_survey_recovers_the_rin
             "{key}"
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs a cluster"]
+async fn a_restored_node_serves_no_old_rows_of_slots_that_left_and_returned_even_in_an_outage() {
+    let mut rig = Rig::start("--slot-bits 4").await;
+    let client = rig.cluster.client(RING).await;
+    let mut counters = Counters::new(client.clone());
+    let [file, backup, current] =
+        ["n1", "backup", "current"].map(|name| rig.cluster.dir().join(name));
+    let of_n1 = || -> Vec<String> {
+        let keys = (0..16).map(|slot| client.slot_key(slot).unwrap());
+        keys.filter(|key| {
+            client
+                .lookup(key.as_bytes())
+                .unwrap()
+                .owner()
+                .node_id
+                .as_str()
+                == "n1"
+        })
+        .collect()
+    };
+    let before = of_n1();
+    rig.restart("n1", || assert!(fs::copy(&file, &backup).unwrap() > 0))
+        .await;
+    rig.add_node("n4").await;
+    rig.cluster.run_change("join", RING, "n4").await;
+    let between = of_n1();
+    rig.cluster.run_change("drain", RING, "n4").await;
+    let mut returned = of_n1().into_iter();
+    let key = returned
+        .find(|key| before.contains(key) && !between.contains(key))
+        .expect("a slot that has left and returned");
+    counters.add(&key).await.unwrap();
+    let read = || async {
+        let mut counters = counters.clone();
+        let count = tokio::time::timeout(Duration::from_secs(1), counters.get(&key)).await;
+        count.ok().and_then(Result::ok)
+    };
+
+    for server in &mut rig.cluster.servers {
+        server.kill().await;
+    }
+    let restore = || {
+        fs::rename(&file, &current).unwrap();
+        fs::rename(&backup, &file).unwrap();
+    };
+    rig.restart("n1", restore).await;
+    // The port opens before the node has given up waiting for a server.
+    for _ in 0..4 {
+        assert_eq!(read().await, None);
+    }
+    for server in &mut rig.cluster.servers {
+        server.start();
+    }
+    reports(&rig, "belong to it, but it does not serve them").await;
+    assert_eq!(read().await, None);
+
+    rig.restart("n1", || fs::rename(&current, &file).unwrap())
+        .await;
+    let served = || async { read().await.ok_or_else(String::new) };
+    assert_eq!(until(STARTUP_TIMEOUT, "the counter", served).await, 1);
 }
 
 async fn reports(rig: &Rig, finding: &str) {

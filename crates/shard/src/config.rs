@@ -16,9 +16,19 @@ pub struct Config {
     /// The memory for keys that have changed during moves. Each takes its length plus 128 bytes, and a move
     /// that exceeds the limit copies again. Default 32 MiB.
     pub max_tracked_bytes: usize,
-    /// How long a starting node that has slots waits for the current map, by which it recognizes storage that was
-    /// restored from before a move. It then serves by its records alone. Default 3 s.
+    /// How long [`Shard::open`](crate::Shard::open) waits for a server to confirm the map, by which a node that has
+    /// slots recognizes storage that was restored from before a move. Default 3 s.
     pub map_wait: Duration,
+    /// Serves by the node's records alone if no server has confirmed the map within [`Self::map_wait`]. Restored
+    /// storage then returns old rows and loses writes, until the map arrives. Default false.
+    pub serve_by_records: bool,
+    /// Skips the comparison of written slots during a move's pause, so a change to a key that its `write` did not
+    /// name can be lost. Needed for slots that are written constantly and take over 2 s to compare. The setting
+    /// of a move's target counts. Default false.
+    pub trust_named_keys: bool,
+    /// Allows a listener on another address than loopback without TLS. Anyone who reaches it can then read and erase
+    /// the node's rows. Default false.
+    pub insecure: bool,
 }
 
 impl Config {
@@ -30,6 +40,9 @@ impl Config {
             move_bytes_per_second: NonZeroU64::new(64 << 20),
             max_tracked_bytes: 32 << 20,
             map_wait: Duration::from_secs(3),
+            serve_by_records: false,
+            trust_named_keys: false,
+            insecure: false,
         }
     }
 }

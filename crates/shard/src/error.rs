@@ -1,13 +1,14 @@
 //! The errors of a start, of a handler's access, and of a step.
 
-use std::{fmt, io};
+use std::{fmt, io, iter::successors, net::SocketAddr};
 
 use annulus_client::grpc::node::refusal;
 use annulus_mover::{TaskError, Token};
 use annulus_ring::{Epoch, Slot, admission::Reason};
 use tonic::Status;
+use tracing::warn;
 
-use crate::{BoxError, MAX_KEY_BYTES, wire};
+use crate::{BoxError, MAX_KEY_BYTES, storage::printable, wire};
 
 /// Why a node did not start, or stopped serving.
 #[derive(Debug, thiserror::Error)]
@@ -25,6 +26,13 @@ pub enum StartError {
     /// The listener failed.
     #[error("cannot serve: {0}")]
     Listen(#[source] io::Error),
+    /// The listener is not on loopback, and would accept plaintext.
+    #[error(
+        "{0} is not a loopback address, and without TLS anyone who reaches it could read and erase the rows; \
+         give the node's client a certificate with TLS mode `require`, or set `Config::insecure` on a trusted \
+         network"
+    )]
+    Insecure(SocketAddr),
 }
 
 /// Why [`Shard::read`](crate::Shard::read) or [`Shard::write`](crate::Shard::write) failed. In a handler,
@@ -97,8 +105,30 @@ pub(crate) fn copy_again<T>(message: impl fmt::Display) -> StepResult<T> {
     })
 }
 
+/// A failure at one row. Viewers can read a task's error, so only the log gets the key.
+pub(crate) fn at_row(key: &[u8], problem: String) -> TaskError {
+    warn!(key = %printable(key), problem, "cannot move a row");
+    TaskError::new(format!("{problem}; this node's log names the key"))
+}
+
+/// A failure to read or write rows. Its text may quote one, so only the operating system's part leaves the node.
 pub(crate) fn storage_failed(error: BoxError) -> TaskError {
-    TaskError::new(format!("the storage failed: {error}"))
+    let error = match error.downcast::<TaskError>() {
+        Ok(own) => return *own,
+        Err(error) => error,
+    };
+    warn!(%error, "the storage failed");
+    let outermost: &(dyn std::error::Error + 'static) = &*error;
+    let code = successors(Some(outermost), |&error| error.source())
+        .find_map(|error| error.downcast_ref::<io::Error>()?.raw_os_error());
+    TaskError::new(match code.map(io::Error::from_raw_os_error) {
+        Some(cause) => format!("the storage failed: {cause}"),
+        None => "the storage failed; this node's log has its error".to_owned(),
+    })
+}
+
+pub(crate) fn save_failed(error: BoxError) -> TaskError {
+    TaskError::new(format!("cannot save the slot records: {error}"))
 }
 
 /// Names the node from which a failure has come.

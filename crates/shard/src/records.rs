@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use annulus_client::grpc::SlotRecord;
+use annulus_client::{RingSnapshot, grpc::SlotRecord};
 use annulus_mover::{TaskError, Token};
 use annulus_ring::{
     Epoch, Generation, HashName, Layout, Lookup, Replication, Slot, SlotTable, slots::SLOT_BITS,
@@ -13,7 +13,7 @@ use annulus_ring::{
 use prost::Message as _;
 
 use crate::{
-    error::{StepResult, fail},
+    error::{StepResult, at_row, fail},
     wire::{self, Record, State},
 };
 
@@ -24,6 +24,8 @@ const FORMAT: u8 = 1;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Records {
     pub(crate) identity: Option<wire::Address>,
+    /// Whether every row was found to be stored under the slot of its key.
+    pub(crate) is_filing_checked: bool,
     hashing: Option<Hashing>,
     slots: Vec<Arc<Record>>,
 }
@@ -70,6 +72,20 @@ impl Hashing {
 impl Records {
     pub(crate) fn slot_of(&self, key: &[u8]) -> Option<Slot> {
         Some(self.hashing.as_ref()?.slot(key))
+    }
+
+    /// Fails if a row of `slot` has the key of another slot. It would not move with the requests for that key.
+    pub(crate) fn check_filing(&self, slot: Slot, key: &[u8]) -> StepResult {
+        match self.slot_of(key).filter(|own| *own != slot) {
+            None => Ok(()),
+            Some(own) => Err(at_row(
+                key,
+                format!(
+                    "a row is stored under slot {slot}, but its key belongs to slot {own}; store each row under \
+                     the slot that `annulus lookup` gives for its key"
+                ),
+            )),
+        }
     }
 
     /// The slot must exist.
@@ -144,22 +160,46 @@ impl Records {
         }
     }
 
-    /// The serving slots to which `map` has given another owner since their activation. Such a storage was
-    /// restored from before a move, and must not accept writes.
-    pub(crate) fn revoked_by(&self, map: &Lookup) -> Vec<Slot> {
-        let snapshot = map.snapshot();
-        let Some(own) = self.identity.as_ref().filter(|own| {
-            own.cluster == snapshot.cluster_id.to_string()
-                && snapshot.layout.slots.slot_count() == self.slots.len()
-        }) else {
+    /// The node's name, if `map` is of the ring that these records belong to.
+    pub(crate) fn name_in(&self, map: &Lookup) -> Option<&str> {
+        let (snapshot, own) = (map.snapshot(), self.identity.as_ref()?);
+        let is_own_ring = own.cluster == snapshot.cluster_id.to_string()
+            && snapshot.layout.slots.slot_count() == self.slots.len();
+        is_own_ring.then_some(own.node.as_str())
+    }
+
+    /// Whether the storage lacks the move to this node that had the token `fence`, and every later one.
+    fn predates(&self, fence: Token) -> bool {
+        !self.slots.iter().any(|record| {
+            record.activation() > Some(fence) || (record.is_final && record.token() >= fence)
+        })
+    }
+
+    /// The serving slots that `map` shows to be from storage that was restored from before a move. Those are the
+    /// ones that it has given to another owner since their activation. If the storage lacks a move to this node,
+    /// they are all of them, because any may have left and returned.
+    pub(crate) fn revoked_by(&self, map: &RingSnapshot) -> Vec<Slot> {
+        let (received, map) = (map.placement().unwrap_or_default().received, map.table());
+        let Some(own) = self.name_in(map) else {
             return Vec::new();
         };
+        let snapshot = map.snapshot();
+        let lacks_move = received.into_iter().any(|(node, (generation, counter))| {
+            let generation = generation.0;
+            node.as_str() == own
+                && self.predates(Token {
+                    generation,
+                    counter,
+                })
+        });
         let is_revoked = |slot: &Slot| {
             let record = self.get(*slot);
             let owner = || map.member(*map.read_list(*slot).first()?);
-            record.is_serving()
-                && (snapshot.generation, snapshot.epoch) >= record.as_of()
-                && owner().is_some_and(|owner| owner.node_id.as_str() != own.node)
+            let has_left = || {
+                (snapshot.generation, snapshot.epoch) >= record.as_of()
+                    && owner().is_some_and(|owner| owner.node_id.as_str() != own)
+            };
+            record.is_serving() && (lacks_move || has_left())
         };
         self.all_slots().filter(is_revoked).collect()
     }
@@ -189,6 +229,8 @@ impl Records {
             layout: self.hashing.as_ref().map(|own| own.settings.clone()),
             groups,
             token: unlisted.token,
+            is_filing_checked: self.is_filing_checked,
+            awaits_map: false,
         }
     }
 
@@ -224,6 +266,7 @@ impl Records {
         }
         Ok(Self {
             identity: message.identity,
+            is_filing_checked: message.is_filing_checked,
             hashing: Some(hashing),
             slots,
         })
@@ -260,8 +303,13 @@ impl Record {
         self.state() == State::Serving && !self.is_revoked
     }
 
-    fn as_of(&self) -> (Generation, Epoch) {
+    pub(crate) fn as_of(&self) -> (Generation, Epoch) {
         (Generation(self.generation), Epoch(self.epoch))
+    }
+
+    /// Whether the node has the slot's only complete copy.
+    pub(crate) fn is_source(&self) -> bool {
+        self.is_serving() || self.state() == State::Fenced
     }
 
     /// The state, for a message.
@@ -337,5 +385,36 @@ impl std::fmt::Display for wire::Layout {
             f,
             "{bits} slot bits of {hash} with seed {seed}, {tags} hash tags"
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn storage_has_a_move_from_its_last_changes_on() {
+        let token = |counter| Token {
+            generation: 1,
+            counter,
+        };
+        for (stored, activation, is_final, lacks_move) in [
+            (2, 2, false, true),
+            (9, 2, false, true),
+            (4, 2, true, true),
+            (5, 2, true, false),
+            (6, 6, false, false),
+        ] {
+            let record = Record {
+                activation: Some(token(activation).into()),
+                is_final,
+                ..Record::absent(token(stored))
+            };
+            let records = Records {
+                slots: vec![Arc::new(Record::absent(token(1))), Arc::new(record)],
+                ..Records::default()
+            };
+            assert_eq!(records.predates(token(5)), lacks_move, "{records:?}");
+        }
     }
 }

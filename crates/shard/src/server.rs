@@ -13,7 +13,7 @@ use annulus_client::{
     grpc::{ForwardLayer, headers, node::key},
 };
 use annulus_daemon::Health;
-use annulus_security::{Gate, Limits};
+use annulus_security::{Gate, Limits, Mode};
 use futures::future::BoxFuture;
 use http::{HeaderMap, Request, Response};
 use http_body_util::BodyExt as _;
@@ -45,7 +45,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node's gRPC server, from [`Shard::server`](crate::Shard::server).
 ///
 /// With TLS, the ring's clients and nodes may call your services. Only operators may order a move's steps, and
-/// only the ring's nodes may read rows for one. Without TLS, anyone who reaches the port may do all of that.
+/// only the ring's nodes may read rows for one. Without TLS, anyone who reaches the port may do all of that, so
+/// it must be on loopback unless you set [`Config::insecure`](crate::Config::insecure).
 #[must_use = "call `serve`"]
 pub struct Server {
     node: Arc<Node>,
@@ -89,6 +90,7 @@ impl Server {
     /// Serves until `stop` resolves, and then gives open calls 3 s.
     ///
     /// # Errors
+    /// [`StartError::Insecure`] at once if `listener` is open to other hosts without TLS, and
     /// [`StartError::Listen`] if a listener fails.
     pub async fn serve(
         mut self,
@@ -97,11 +99,23 @@ impl Server {
     ) -> Result<(), StartError> {
         let client = &self.node.client;
         let tls = client.node_dial(Dial::default()).credentials().cloned();
+        let address = listener.local_addr().map_err(StartError::Listen)?;
+        let is_protected = address.ip().to_canonical().is_loopback()
+            || tls.as_ref().is_some_and(|tls| tls.mode() == Mode::Require);
+        if !is_protected && !self.node.config.insecure {
+            return Err(StartError::Insecure(address));
+        }
         let gate = Gate::for_ring(tls, Limits::default(), client.ring().as_str());
         let stopping = CancellationToken::new();
         let _stop_on_drop = stopping.clone().drop_guard();
         let health = Health::new(stopping.clone());
-        health.set_ready(Ok(()));
+        let node = Arc::downgrade(&self.node);
+        let readiness = move || match node.upgrade().is_some_and(|node| node.awaits_map()) {
+            true => Err("no server has confirmed the map since the start"),
+            false => Ok(()),
+        };
+        health.set_ready(readiness());
+        health.poll_ready(move || std::future::ready(readiness()));
         if let Some(listener) = self.metrics.take() {
             let registry = self.registry(&gate);
             annulus_daemon::http::serve(listener, &health, move || encode(&registry));

@@ -1,25 +1,19 @@
 //! The handle through which a service reaches its storage.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc};
 
-use annulus_client::{Client, Dial, Source, Status, grpc::ForwardLayer};
+use annulus_client::{Client, Dial, grpc::ForwardLayer};
 use annulus_ring::Slot;
 use annulus_security::Role;
 use bytes::Bytes;
 use prometheus_client::registry::Registry;
-use tokio::{
-    task::spawn_blocking,
-    time::{sleep, timeout},
-};
+use tokio::task::spawn_blocking;
 
 use crate::{
     BoxError, Config, Error, Server, StartError, Storage,
     node::{Access, Node},
     records::Records,
 };
-
-/// A snapshot that a server has confirmed this recently counts as current.
-const CURRENT_AGE: Duration = Duration::from_secs(3);
 
 /// One node of a ring, which owns its storage. Cheap to clone.
 pub struct Shard<S> {
@@ -30,7 +24,9 @@ pub struct Shard<S> {
 
 impl<S: Storage> Shard<S> {
     /// Loads the node's records. `client` names the ring, and its TLS settings are the node's.
-    /// Without the servers, the node starts after [`Config::map_wait`].
+    ///
+    /// The node serves the slots in its records once a server has confirmed its map, directly or through a relay.
+    /// This waits for that for at most [`Config::map_wait`]. The node obeys movers either way.
     ///
     /// # Errors
     /// [`StartError`] if the records are unreadable, or they or the certificate belong to another node.
@@ -53,15 +49,8 @@ impl<S: Storage> Shard<S> {
                  or with empty storage"
             )));
         }
-        if records
-            .all_slots()
-            .any(|slot| records.get(slot).is_serving())
-        {
-            let _elapsed = timeout(config.map_wait, current_map(&client)).await;
-        }
         let node = Arc::new(Node::new(storage.clone(), records, client.clone(), config));
-        node.keep_following_map();
-        node.follow_map().await;
+        node.start().await;
         Ok(Self {
             layer: ForwardLayer::new(client, name, node.clone()),
             storage,
@@ -87,7 +76,7 @@ impl<S: Storage> Shard<S> {
 
     /// As [`Self::read`], and `write` may change the rows of `keys`. It must make that durable before it returns.
     ///
-    /// **Name every key that it stores or deletes,** because a move sends only those to its target. Writes of one
+    /// Name every key that it stores or deletes. A move that finds another change copies the slot again. Writes of one
     /// key run one after another, so `write` can read a row and then replace it. Once it has begun, it runs to its
     /// end even if the request is canceled.
     ///
@@ -150,21 +139,6 @@ impl<S> fmt::Debug for Shard<S> {
         f.debug_tuple("Shard")
             .field(&self.node.config.node)
             .finish()
-    }
-}
-
-/// A snapshot from the client's cache directory may have been restored with the storage. It counts only once a
-/// server has confirmed it, which lowers its age.
-async fn current_map(client: &Client) {
-    let mut last_age = client.age();
-    loop {
-        let Status { source, age, .. } = client.status();
-        let is_confirmed = matches!(source, Source::Stream(_)) || age < last_age;
-        if is_confirmed && age.is_some_and(|age| age < CURRENT_AGE) {
-            return;
-        }
-        last_age = age;
-        sleep(Duration::from_millis(5)).await;
     }
 }
 

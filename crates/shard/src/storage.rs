@@ -5,11 +5,11 @@ use std::ops::ControlFlow;
 use annulus_ring::Slot;
 use bytes::Bytes;
 
-use crate::BoxError;
+use crate::{BoxError, error::at_row};
 
 /// The longest key.
 pub const MAX_KEY_BYTES: usize = 64 << 10;
-/// The longest value. A slot with a longer one cannot move, and its task's error names the key.
+/// The longest value. A slot with a longer one cannot move, and the node's log names the key.
 pub const MAX_VALUE_BYTES: usize = 16 << 20;
 
 /// A batch of rows ends once it has this size.
@@ -23,7 +23,8 @@ pub type Change = (Bytes, Option<Bytes>);
 /// Receives a scan's keys and values, and says whether the scan continues.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// A node's durable rows, indexed by slot. A row's value is everything that the service stores under its key.
+/// A node's durable rows, each under the slot of its key. A row's value is everything that the service stores under
+/// that key.
 ///
 /// Methods run on blocking threads, concurrently with each other and with your handlers. Test an
 /// implementation with [`conformance::check`](crate::conformance::check).
@@ -80,7 +81,7 @@ pub(crate) fn row_cost(key: &[u8], value: &[u8]) -> usize {
     key.len() + value.len() + ROW_OVERHEAD
 }
 
-/// Shortens and escapes a key for a message.
+/// Shortens and escapes a key for the log or a test. A task's error must not contain one.
 pub(crate) fn printable(key: &[u8]) -> String {
     format!("\"{}\"", key[..key.len().min(64)].escape_ascii())
 }
@@ -104,17 +105,16 @@ pub(crate) fn scan(
             key.clone_into(&mut last);
             flow = visit(key, value);
         } else {
-            (misplaced, flow) = (Some(printable(key)), ControlFlow::Break(()));
+            (misplaced, flow) = (Some(key.to_vec()), ControlFlow::Break(()));
         }
         flow
     })?;
     match misplaced {
         None => Ok(()),
-        Some(key) => Err(format!(
-            "the scan of slot {slot} returned key {key} after {}, expected ascending keys",
-            printable(&last)
-        )
-        .into()),
+        Some(key) => {
+            let problem = format!("the scan of slot {slot} returned a key out of ascending order");
+            Err(at_row(&key, problem).into())
+        }
     }
 }
 

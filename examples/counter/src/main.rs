@@ -14,7 +14,7 @@ use annulus_shard::{
 use tokio::net::TcpListener;
 
 const USAGE: &str = "usage: counter ENDPOINTS RING COMMAND
-  node NAME ADDRESS FILE          serve counters
+  node NAME ADDRESS FILE          serve counters; off loopback, add --insecure
   join NAME ADDRESS | drain NAME  change the ring
   add KEY | get KEY | watch       use it";
 
@@ -45,11 +45,10 @@ async fn run(args: &[&str]) -> Result<(), BoxError> {
         ring: (*ring).to_owned(),
     };
     match command {
-        ["node", name, address, file] => {
-            let (config, listener) = (
-                Config::new(name.parse()?),
-                TcpListener::bind(address).await?,
-            );
+        ["node", name, address, file, flags @ ..] if matches!(flags, [] | ["--insecure"]) => {
+            let mut config = Config::new(name.parse()?);
+            config.insecure = !flags.is_empty();
+            let listener = TcpListener::bind(address).await?;
             node::run(client()?, config, listener, file.as_ref()).await?;
         }
         ["join", name, address] => ops.join(name, address).await?,

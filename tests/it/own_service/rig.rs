@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use crate::BINARY;
 
 pub const RING: &str = "counters";
-/// This node never reaches a server, so it routes by its records alone.
+/// This node never reaches a server, so it serves and routes by its records alone.
 pub const CUT_OFF: &str = "n2";
 
 pub struct Node {
@@ -37,9 +37,10 @@ pub async fn node_process(
     address: &str,
 ) -> Process {
     let file = dir.join(name).display().to_string();
-    let args = [&servers.join(","), ring, name, address, &file].map(str::to_owned);
+    let mut args = Vec::from([&servers.join(","), ring, name, address, &file].map(str::to_owned));
+    args.extend((name == CUT_OFF).then(|| "cut-off".to_owned()));
     let binary = Path::new(env!("CARGO_BIN_EXE_counter_under_test"));
-    let mut process = Process::new(name, binary, dir, args.into());
+    let mut process = Process::new(name, binary, dir, args);
     process.start();
     listens(address).await;
     process

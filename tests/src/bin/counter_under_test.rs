@@ -1,4 +1,4 @@
-//! The example's node, which ends with its test: `counter_under_test ENDPOINTS RING NAME ADDRESS FILE`.
+//! The example's node, which ends with its test: `counter_under_test ENDPOINTS RING NAME ADDRESS FILE [cut-off]`.
 
 use annulus_client::Client;
 use annulus_shard::{BoxError, Config};
@@ -7,16 +7,17 @@ use tokio::{io, net::TcpListener};
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [endpoints, ring, name, address, file, ..] = &args[..] else {
+    let [endpoints, ring, name, address, file, rest @ ..] = &args[..] else {
         return Err("expected ENDPOINTS RING NAME ADDRESS FILE".into());
     };
     let client = Client::builder(ring)
         .endpoints(endpoints.split(','))
         .connect_lazy()?;
-    let (config, listener) = (
+    let (mut config, listener) = (
         Config::new(name.parse()?),
         TcpListener::bind(address).await?,
     );
+    config.serve_by_records = rest.iter().any(|word| word == "cut-off");
     tokio::spawn(async {
         let _ = io::copy(&mut io::stdin(), &mut io::sink()).await;
         std::process::exit(0);

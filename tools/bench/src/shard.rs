@@ -32,6 +32,7 @@ pub fn serve(mut arguments: impl Iterator<Item = String>) {
         let client = client.connect_lazy().expect("valid endpoints");
         let mut config = Config::new(name.parse().expect("a name"));
         config.move_bytes_per_second = None;
+        config.trust_named_keys = true;
         let listener = TcpListener::bind(address).await.expect("a free port");
         let (mut input, mut sink) = (io::stdin(), io::sink());
         tokio::select! {

@@ -64,6 +64,10 @@ pub(super) async fn run(mover: &ShardMover, audit: &Audit) -> Vec<Finding> {
         let found = contradictions(audit, member, records, &activations);
         if !found.is_empty() {
             findings.push(finding(member, true, found.join("; ")));
+        } else if records.awaits_map && !owned_slots(audit, member).is_empty() {
+            let message = "it refuses requests, because no server has confirmed its map since it started; \
+                           check its endpoints";
+            findings.push(finding(member, false, message.to_owned()));
         }
     }
     findings

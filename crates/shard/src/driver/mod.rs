@@ -126,7 +126,11 @@ impl ShardMover {
             TaskKind::Unfence => on_source(Step::Unfence).await,
             TaskKind::Cancel => on_source(Step::Cancel).await,
             TaskKind::Activate => {
-                on_target(Step::Activate).await?;
+                let activate = wire::StepRequest {
+                    fence: parse_token(&task.cursor),
+                    ..request(task, Step::Activate, target, Some(source))
+                };
+                self.send(target, activate).await?;
                 if source.dead {
                     return Ok(());
                 }
@@ -194,7 +198,10 @@ impl Perform for ShardMover {
                 task.ring, task.rf
             ));
         }
-        let mut output = Output::default();
+        let mut output = Output {
+            cursor: (task.kind == TaskKind::Fence).then(|| task.token.to_string()),
+            ..Output::default()
+        };
         match (task.kind, task.origin, &task.source, &task.target) {
             (TaskKind::Survey, _, _, Some(member)) => {
                 output.entries = self.survey(task, member).await?
@@ -236,6 +243,15 @@ impl Perform for ShardMover {
     async fn audit(&self, audit: &Audit) -> Vec<Finding> {
         audit::run(self, audit).await
     }
+}
+
+/// Reads the cursor in which a fence passes its token to the activation.
+fn parse_token(cursor: &str) -> Option<wire::Token> {
+    let (generation, counter) = cursor.split_once('.')?;
+    Some(wire::Token {
+        generation: generation.parse().ok()?,
+        counter: counter.parse().ok()?,
+    })
 }
 
 fn peer(member: &Member) -> wire::Peer {

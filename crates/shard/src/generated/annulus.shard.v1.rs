@@ -59,6 +59,9 @@ pub struct StepRequest {
     /// In STEP_COPY and STEP_ERASE: the owner's activation of each slot. A copy with a higher one is not erased.
     #[prost(message, repeated, tag = "9")]
     pub activations: ::prost::alloc::vec::Vec<Token>,
+    /// In STEP_ACTIVATE: the token of the move's fence. A slot that has served since before it is an old copy.
+    #[prost(message, optional, tag = "10")]
+    pub fence: ::core::option::Option<Token>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StepResponse {
@@ -118,6 +121,12 @@ pub struct Records {
     /// The token of the slots that no group lists, which are absent.
     #[prost(message, optional, tag = "4")]
     pub token: ::core::option::Option<Token>,
+    /// Every row was found to be stored under the slot of its key.
+    #[prost(bool, tag = "5")]
+    pub is_filing_checked: bool,
+    /// Only from `Inspect`: the node holds back slots until a server confirms its map.
+    #[prost(bool, tag = "6")]
+    pub awaits_map: bool,
 }
 /// Nested message and enum types in `Records`.
 pub mod records {
@@ -234,6 +243,12 @@ pub struct ReadResponse {
     /// The page's keys that have changed or are being written, sorted.
     #[prost(bytes = "bytes", repeated, tag = "8")]
     pub unsettled: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// How many writes of the slot had ended before anything was read. Version 0.6.0 does not count them.
+    #[prost(uint64, optional, tag = "9")]
+    pub writes: ::core::option::Option<u64>,
+    /// How long the source's throttle has delayed this response.
+    #[prost(uint64, tag = "10")]
+    pub throttled_micros: u64,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -252,11 +267,11 @@ pub enum Step {
     Confirm = 6,
     /// On the target: apply the changes, and compare all rows.
     Verify = 7,
-    /// On the target: apply the changes so far, without a throttle.
+    /// On the target: apply the changes so far, without a throttle. Fails if STEP_FINISH would take too long.
     Sync = 8,
     /// On the source: stop serving, and wait for running requests.
     Fence = 9,
-    /// On the target: apply the last changes.
+    /// On the target: apply the last changes, and compare the slots that were written since STEP_VERIFY.
     Finish = 10,
     /// On the source: serve again. STEP_CANCEL also stops tracking changes.
     Unfence = 11,

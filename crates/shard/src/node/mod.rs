@@ -4,14 +4,16 @@
 //! therefore either refused, or counted before a fence looks for it. No I/O happens under that mutex.
 
 mod access;
+mod filing;
 mod order;
 mod probe;
 mod service;
+mod start;
 mod steps;
 mod tracking;
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::{Arc, Mutex, MutexGuard, Weak},
 };
 
@@ -33,7 +35,7 @@ pub(crate) use self::{
 };
 use crate::{
     Config, Storage,
-    error::{StepResult, storage_failed},
+    error::{StepResult, save_failed, storage_failed},
     locks::{Locks, lock},
     metrics::Metrics,
     records::Records,
@@ -53,6 +55,8 @@ pub(crate) struct Node {
     live: Mutex<Live>,
     /// Held from reading the records until their successor is published.
     saving: Arc<tokio::sync::Mutex<()>>,
+    /// Where the check of the rows' slots continues.
+    filing: tokio::sync::Mutex<Option<filing::Position>>,
     changed: watch::Sender<()>,
     /// Notified when the last access to a slot that no longer serves ends.
     idle: Notify,
@@ -64,6 +68,8 @@ pub(crate) struct Live {
     /// The incoming copies that are complete. A restart forgets them, so they are copied again.
     pub(crate) copies: HashMap<Slot, Progress>,
     activity: HashMap<Slot, access::Activity>,
+    /// The slots whose rows are from before the start, until a server has confirmed the map. They are not served.
+    unconfirmed: HashSet<Slot>,
     /// See [`Call`].
     detached_writes: u64,
 }
@@ -77,7 +83,11 @@ impl Node {
     ) -> Self {
         let metrics = Metrics::default();
         metrics.count_slots(&records);
+        let held = records
+            .all_slots()
+            .filter(|slot| records.get(*slot).is_source());
         let live = Live {
+            unconfirmed: held.collect(),
             records: Arc::new(records),
             tracker: Tracker::new(config.max_tracked_bytes, &metrics),
             copies: HashMap::new(),
@@ -95,6 +105,7 @@ impl Node {
             key_locks: Locks::default(),
             live: Mutex::new(live),
             saving: Arc::default(),
+            filing: tokio::sync::Mutex::new(Some(filing::START)),
             changed: watch::Sender::new(()),
             idle: Notify::new(),
         }
@@ -134,7 +145,7 @@ impl Node {
             change(node, &order, &mut records)?;
             node.revoke(&mut records);
             let saved = node.storage.save_records(&records.encode());
-            saved.map_err(storage_failed)?;
+            saved.map_err(save_failed)?;
             node.publish(records, |live| then(&order, live));
             Ok(())
         })
@@ -167,12 +178,12 @@ impl Node {
         let Some(map) = self.client.snapshot() else {
             return false;
         };
-        let slots = records.revoked_by(map.table());
+        let slots = records.revoked_by(&map);
         let Some(first) = slots.first() else {
             return false;
         };
         error!(ring = %self.client.ring(), epoch = %map.epoch(), slots = slots.len(), %first,
-            "the map gives slots of this node to others, so its storage is outdated; no longer serving them");
+            "the map shows a move that this node's storage lacks, as after a restore; no longer serving these slots");
         records.update(&slots, |record| record.is_revoked = true);
         true
     }
@@ -189,7 +200,7 @@ impl Node {
             // The slots close first, because a full disk must not keep them open.
             let bytes = records.encode();
             node.publish(records, |_| {});
-            node.storage.save_records(&bytes).map_err(storage_failed)
+            node.storage.save_records(&bytes).map_err(save_failed)
         });
         if let Err(error) = saved.await {
             warn!(%error, "cannot record the revoked slots");
@@ -218,6 +229,13 @@ impl Ownership for Node {
     fn record(&self, key: &[u8], _method: &str) -> SlotRecord {
         let records = self.records();
         match records.slot_of(key) {
+            Some(slot)
+                if records.get(slot).is_serving() && self.live().unconfirmed.contains(&slot) =>
+            {
+                SlotRecord::Closed {
+                    as_of: records.get(slot).as_of(),
+                }
+            }
             Some(slot) => records.get(slot).routing(),
             None => SlotRecord::Closed {
                 as_of: Default::default(),

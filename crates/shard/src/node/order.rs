@@ -21,6 +21,8 @@ pub(crate) struct Order {
     pub(super) scope: Vec<Slot>,
     /// The owner's activation of each slot, if the step erases rows.
     pub(super) activations: Vec<Token>,
+    /// The token of an activation's fence, unless its mover or that of the fence is version 0.6.0.
+    pub(super) fence: Option<Token>,
     epoch: u64,
     hashing: Hashing,
 }
@@ -59,6 +61,7 @@ impl TryFrom<wire::StepRequest> for Order {
             tracking: request.tracking,
             scope,
             activations: request.activations.into_iter().map(Token::from).collect(),
+            fence: request.fence.map(Token::from),
             epoch: request.epoch,
             hashing,
         })

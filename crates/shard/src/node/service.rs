@@ -61,7 +61,10 @@ impl shard_server::Shard for Service {
     ) -> Result<Response<wire::Records>, Status> {
         self.check_identity(request.get_ref())?;
         let records = self.0.records();
-        Ok(Response::new(records.message(records.all_slots())))
+        Ok(Response::new(wire::Records {
+            awaits_map: self.0.awaits_map(),
+            ..records.message(records.all_slots())
+        }))
     }
 
     async fn measure(

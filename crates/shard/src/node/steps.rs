@@ -19,17 +19,13 @@ fn stop_tracking(order: &Order, live: &mut Live) {
     live.tracker.stop(&order.scope);
 }
 
-/// Also forgets incoming copies, whose rows are about to change or serve.
+/// Also forgets incoming copies and what the node started with, since the rows are about to change or serve.
 fn forget_moves(order: &Order, live: &mut Live) {
     stop_tracking(order, live);
     for slot in &order.scope {
         live.copies.remove(slot);
+        live.unconfirmed.remove(slot);
     }
-}
-
-/// Whether the node has the slot's only complete copy.
-fn is_source(record: &Record) -> bool {
-    record.is_serving() || record.state() == State::Fenced
 }
 
 impl Node {
@@ -57,8 +53,10 @@ impl Node {
                     live.tracker.start(&order.slots, order.tracking)
                 };
                 let check = |_: &Self, order: &Order, records: &mut Records| {
+                    records.is_filing_checked = true;
                     order.expect(records, "serving", Record::is_serving)
                 };
+                self.check_filing(order).await?;
                 self.commit(order, check, track).await
             }
             Step::Confirm => self.commit(order, confirm, nothing).await,
@@ -72,7 +70,8 @@ impl Node {
             }
             Step::Sync => {
                 self.commit(order, continue_copy, nothing).await?;
-                self.pull(order, async |pull| pull.sync().await).await
+                self.pull(order, async |pull| pull.prepare_fence().await)
+                    .await
             }
             Step::Fence => {
                 self.commit(order, fence, nothing).await?;
@@ -217,11 +216,14 @@ fn assign(node: &Node, order: &Order, records: &mut Records) -> StepResult {
         };
         order.enter(record, state);
     });
+    if is_bootstrap {
+        node.check_filing_briefly(records)?;
+    }
     Ok(())
 }
 
 fn confirm(_: &Node, order: &Order, records: &mut Records) -> StepResult {
-    order.expect(records, "serving or fenced", is_source)
+    order.expect(records, "serving or fenced", Record::is_source)
 }
 
 fn fence(node: &Node, order: &Order, records: &mut Records) -> StepResult {
@@ -258,6 +260,8 @@ fn stage_copy(node: &Node, order: &Order, records: &mut Records) -> StepResult {
     if records.identity.is_none() {
         node.take_identity(order, records)?;
         node.expect_no_rows(records.all_slots())?;
+        // Each row is checked when it arrives.
+        records.is_filing_checked = true;
     }
     expect_erasable(order, records)?;
     let slots = order.slots.iter().copied();
@@ -284,6 +288,10 @@ fn activate(_: &Node, order: &Order, records: &mut Records) -> StepResult {
     let expected = "serving, or staged with the source's last writes";
     order.expect(records, expected, |record| {
         record.is_serving() || record.is_final
+    })?;
+    let expected = "the rows of this move; the storage may have been restored, see `annulus check`";
+    order.expect(records, expected, |record| {
+        record.is_final || record.activation() > order.fence
     })?;
     records.update(&order.slots, |record| order.activate(record));
     Ok(())

@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use super::digest::{Digest, row_hash};
 use crate::{
     MAX_KEY_BYTES, MAX_VALUE_BYTES,
-    error::{StepResult, fail, storage_failed},
+    error::{StepResult, at_row, fail, storage_failed},
     node::{Live, Node},
-    storage::{self, BATCH_BYTES, printable, row_cost, scan_page},
+    storage::{self, BATCH_BYTES, row_cost, scan_page},
     wire::{ReadRequest, ReadResponse, Row, State, read_request::Page},
 };
 
@@ -27,29 +27,32 @@ pub(crate) async fn serve(node: &Arc<Node>, request: ReadRequest) -> StepResult<
             slot: Slot(request.slot),
             request: &request,
             response: ReadResponse::default(),
+            is_fenced: false,
         };
         let page_bytes = match &request.page {
             None => reading.changes().map(|()| 0),
             Some(Page::RowsFrom(from)) => reading.changes().and_then(|()| reading.rows(from)),
             Some(Page::DigestFrom(from)) => reading.digest(from),
         };
-        Ok((page_bytes?, reading.response))
+        Ok((page_bytes?, reading.is_fenced, reading.response))
     });
-    let (page_bytes, response) = read.await?;
-    // Changes are exempt, so that a fence never waits here and a slow copy keeps up with the writes.
-    if page_bytes > 0 {
+    let (page_bytes, is_fenced, mut response) = read.await?;
+    // A pause never waits here. Changes are exempt too, so that a slow copy keeps up with the writes.
+    if page_bytes > 0 && !is_fenced {
+        let read_at = Instant::now();
         node.throttle.pay(page_bytes, began).await;
+        response.throttled_micros = read_at.elapsed().as_micros().try_into().unwrap_or(u64::MAX);
     }
     let mut bytes = 0;
     for Row { key, value } in &response.rows {
         let length = value.as_ref().map_or(0, Bytes::len);
         if key.len() > MAX_KEY_BYTES || length > MAX_VALUE_BYTES {
-            return fail(format!(
-                "the row {} has a key of {} bytes and a value of {length}, and the limits are {MAX_KEY_BYTES} \
+            let problem = format!(
+                "a row has a key of {} bytes and a value of {length}, and the limits are {MAX_KEY_BYTES} \
                  and {MAX_VALUE_BYTES}; shrink or delete it",
-                printable(key),
                 key.len()
-            ));
+            );
+            return Err(at_row(key, problem));
         }
         bytes += key.len() + length;
     }
@@ -62,11 +65,12 @@ struct Reading<'a> {
     slot: Slot,
     request: &'a ReadRequest,
     response: ReadResponse,
+    is_fenced: bool,
 }
 
 impl Reading<'_> {
-    /// Checks the request, and returns the slot's state. Only a mover's step may store a token.
-    fn admit(&self, live: &Live) -> StepResult<State> {
+    /// Checks the request, and notes the slot's state and writes. Only a mover's step may store a token.
+    fn admit(&mut self, live: &Live) -> StepResult {
         let (records, slot) = (&live.records, self.slot);
         records.check_identity(&self.request.address.clone().unwrap_or_default())?;
         if !records.has(slot) {
@@ -74,13 +78,15 @@ impl Reading<'_> {
         }
         records.check_token(&[slot], Token::from(self.request.token.unwrap_or_default()))?;
         let record = records.get(slot);
-        if !record.is_serving() && record.state() != State::Fenced {
+        if !record.is_source() {
             return fail(format!(
                 "slot {slot} is {}, expected serving or fenced",
                 record.describe()
             ));
         }
-        Ok(record.state())
+        self.is_fenced = record.state() == State::Fenced;
+        self.response.writes = Some(live.ended_writes(slot));
+        Ok(())
     }
 
     /// Each value is read after its mark, so it is at least as new as the write that made the mark.
@@ -94,7 +100,8 @@ impl Reading<'_> {
             slot,
         ) = (self.request, self.slot);
         let mut live = self.node.live();
-        self.response.is_quiet = self.admit(&live)? == State::Fenced && live.is_idle(slot);
+        self.admit(&live)?;
+        self.response.is_quiet = self.is_fenced && live.is_idle(slot);
         let marks = live
             .tracker
             .pending(slot, *tracking, *acknowledged)?
@@ -124,13 +131,20 @@ impl Reading<'_> {
     /// Returns the page's bytes.
     fn page(&mut self, from: &[u8], mut visit: impl FnMut(&[u8], &[u8])) -> StepResult<usize> {
         let asked = usize::try_from(self.request.page_bytes).unwrap_or(usize::MAX);
-        let (limit, mut bytes) = (asked.min(self.node.throttle.page_bytes()), 0);
+        let limit = asked.min(match self.is_fenced {
+            true => BATCH_BYTES,
+            false => self.node.throttle.page_bytes(),
+        });
+        let (records, mut bytes, mut filed) = (self.node.records(), 0, Ok(()));
         let next = scan_page(&*self.node.storage, self.slot, from, limit, |key, value| {
             bytes += key.len() + value.len();
+            if filed.is_ok() {
+                filed = records.check_filing(self.slot, key);
+            }
             visit(key, value);
         });
         self.response.next = next.map_err(storage_failed)?;
-        Ok(bytes)
+        filed.map(|()| bytes)
     }
 
     fn rows(&mut self, from: &[u8]) -> StepResult<usize> {

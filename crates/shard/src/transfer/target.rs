@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, time::Duration};
 
+use annulus_mover::TaskError;
 use annulus_ring::Slot;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -11,10 +12,10 @@ use super::digest::{Digest, row_hash};
 use crate::{
     Change, Storage,
     driver::Remote,
-    error::{StepResult, at_node, copy_again, fail, storage_failed},
+    error::{StepResult, at_node, at_row, copy_again, fail, storage_failed},
     locks::Locked,
     node::{Node, Order},
-    storage::{self, printable},
+    storage::{self, BATCH_BYTES},
     wire::{self, ReadResponse, State, read_request::Page},
 };
 
@@ -22,14 +23,45 @@ use crate::{
 const CHANGES_INTERVAL: Duration = Duration::from_millis(500);
 /// Writes may outrun a slot that still serves. The rest of its changes then wait for the fence.
 const MAX_BATCHES_WHILE_SERVING: usize = 64;
-/// How many slots fetch their changes at once.
+/// How many slots fetch their changes, or are compared in a pause, at once.
 const CONCURRENT_SLOTS: usize = 8;
+/// The longest that comparing one slot may add to a pause.
+const MAX_SLOT_COMPARISON: Duration = Duration::from_secs(2);
+/// The same for all slots of a move, which must end within a mover's default fence timeout.
+const MAX_MOVE_COMPARISON: Duration = Duration::from_secs(20);
 
 /// Which of the source's changes a copy has.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct Progress {
     tracking: u64,
     acknowledged: u64,
+    /// The source's count of the slot's writes at the last changes.
+    writes: Option<u64>,
+    verified: Verification,
+}
+
+/// A comparison of all rows of a slot.
+#[derive(Clone, Copy, Default)]
+struct Verification {
+    /// The source's count of the slot's writes before the first row was read.
+    writes: Option<u64>,
+    /// Without the waits for throttles.
+    took: Duration,
+}
+
+impl Progress {
+    /// Whether a write may have changed a key that it did not name, after that key was compared.
+    fn is_written_since_verification(&self) -> bool {
+        self.writes.is_none() || self.writes != self.verified.writes
+    }
+}
+
+/// One compared page.
+struct Compared {
+    next: Option<Bytes>,
+    bytes: usize,
+    writes: Option<u64>,
+    took: Duration,
 }
 
 /// The right to write the rows of one step's slots.
@@ -75,14 +107,13 @@ impl Pull {
         for (complete, &slot) in self.order.slots.iter().enumerate() {
             let mut progress = Progress {
                 tracking: self.order.tracking,
-                acknowledged: 0,
+                ..Progress::default()
             };
             let mut next = Some(Bytes::new());
             while let Some(from) = next {
                 let began = Instant::now();
-                let page = self
-                    .read(slot, progress, Some(Page::RowsFrom(from)))
-                    .await?;
+                let (asked, limit) = (Page::RowsFrom(from), self.node.throttle.page_bytes());
+                let page = self.read(slot, progress, Some((asked, limit))).await?;
                 (next, progress.acknowledged) = (page.next, page.sequence);
                 self.node.throttle.yield_to_pause().await;
                 let bytes = self.store(slot, page.rows, false).await?;
@@ -97,33 +128,95 @@ impl Pull {
 
     /// Compares every row with the source's, page by page.
     pub(crate) async fn verify(&self) -> StepResult {
-        self.sync().await?;
+        self.fetch_changes(&self.order.slots, false).await?;
         let mut synced_at = Instant::now();
         for &slot in &self.order.slots {
-            let mut next = Some(Bytes::new());
+            let (mut next, mut verified) = (Some(Bytes::new()), Verification::default());
             while let Some(from) = next.take() {
                 let began = Instant::now();
                 self.node.throttle.yield_to_pause().await;
-                let asked = Some(Page::DigestFrom(from.clone()));
-                let page = self.read(slot, self.progress(slot)?, asked).await?;
-                next.clone_from(&page.next);
-                let compare = move |storage: &dyn Storage| compare(storage, slot, &from, &page);
-                let bytes = self.count_mismatch(self.on_staged(slot, compare).await)?;
-                self.node.throttle.pay(bytes, began).await;
+                let limit = self.node.throttle.page_bytes();
+                let page = self.compare_page(slot, from, limit).await?;
+                next = page.next;
+                verified.writes = verified.writes.or(page.writes);
+                verified.took += page.took;
+                self.node.throttle.pay(page.bytes, began).await;
                 self.sync_if_due(&self.order.slots, &mut synced_at).await?;
             }
+            let mut live = self.node.live();
+            live.copies
+                .entry(slot)
+                .and_modify(|copy| copy.verified = verified);
         }
         Ok(())
     }
 
-    /// Applies the changes so far.
-    pub(crate) async fn sync(&self) -> StepResult {
-        self.fetch_changes(&self.order.slots, false).await
+    /// Applies the changes so far, and fails if [`Self::finish`] would make the pause too long.
+    pub(crate) async fn prepare_fence(&self) -> StepResult {
+        self.fetch_changes(&self.order.slots, false).await?;
+        self.slots_to_compare().map(drop)
     }
 
-    /// Applies the last changes of the fenced source.
+    /// Applies the last changes of the fenced source. Those cover only the keys that writes have named, so it then
+    /// compares the written slots again, at full speed.
     pub(crate) async fn finish(&self) -> StepResult {
-        self.fetch_changes(&self.order.slots, true).await
+        self.fetch_changes(&self.order.slots, true).await?;
+        let slots = stream::iter(self.slots_to_compare()?).map(Ok);
+        let compare = |slot| self.compare_fenced(slot);
+        slots
+            .try_for_each_concurrent(CONCURRENT_SLOTS, compare)
+            .await
+    }
+
+    /// The slots that the pause must compare. Fails if their verification shows that this would take too long.
+    fn slots_to_compare(&self) -> StepResult<Vec<Slot>> {
+        let (mut slots, mut total) = (Vec::new(), Duration::ZERO);
+        for &slot in &self.order.slots {
+            let progress = self.progress(slot)?;
+            if self.node.config.trust_named_keys || !progress.is_written_since_verification() {
+                continue;
+            }
+            let took = progress.verified.took;
+            if took > MAX_SLOT_COMPARISON {
+                return pause_too_long(&format!("slot {slot}"), took, MAX_SLOT_COMPARISON);
+            }
+            total += took;
+            slots.push(slot);
+        }
+        if total > MAX_MOVE_COMPARISON {
+            return pause_too_long(
+                &format!("{} slots", slots.len()),
+                total,
+                MAX_MOVE_COMPARISON,
+            );
+        }
+        Ok(slots)
+    }
+
+    async fn compare_fenced(&self, slot: Slot) -> StepResult {
+        let mut next = Some(Bytes::new());
+        while let Some(from) = next {
+            self.node.throttle.begin_pause();
+            next = self.compare_page(slot, from, BATCH_BYTES).await?.next;
+        }
+        Ok(())
+    }
+
+    async fn compare_page(&self, slot: Slot, from: Bytes, limit: usize) -> StepResult<Compared> {
+        let (began, asked) = (Instant::now(), Page::DigestFrom(from.clone()));
+        let page = self
+            .read(slot, self.progress(slot)?, Some((asked, limit)))
+            .await?;
+        let (next, writes) = (page.next.clone(), page.writes);
+        let throttled = Duration::from_micros(page.throttled_micros);
+        let compare = move |storage: &dyn Storage| compare(storage, slot, &from, &page);
+        let bytes = self.count_mismatch(self.on_staged(slot, compare).await)?;
+        Ok(Compared {
+            next,
+            bytes,
+            writes,
+            took: began.elapsed().saturating_sub(throttled),
+        })
     }
 
     async fn sync_if_due(&self, slots: &[Slot], synced_at: &mut Instant) -> StepResult {
@@ -148,7 +241,7 @@ impl Pull {
                 return fail(format!("the source has not fenced slot {slot}"));
             }
             self.count_mismatch(self.store(slot, changes.rows, true).await)?;
-            progress.acknowledged = changes.sequence;
+            (progress.acknowledged, progress.writes) = (changes.sequence, changes.writes);
             self.node
                 .live()
                 .copies
@@ -181,12 +274,14 @@ impl Pull {
         result
     }
 
+    /// Asks for the changes, or for a page of about that many bytes.
     async fn read(
         &self,
         slot: Slot,
         progress: Progress,
-        page: Option<Page>,
+        page: Option<(Page, usize)>,
     ) -> StepResult<ReadResponse> {
+        let (page, page_bytes) = page.unzip();
         let Some(source) = &self.order.peer else {
             return fail("the step names no source");
         };
@@ -200,7 +295,7 @@ impl Pull {
             tracking: progress.tracking,
             acknowledged: progress.acknowledged,
             page,
-            page_bytes: self.node.throttle.page_bytes() as u64,
+            page_bytes: page_bytes.unwrap_or_default() as u64,
         };
         let remote = Remote::new(&self.node.peers, source)?;
         let mut response = remote.answer(remote.client()?.read(request).await)?;
@@ -215,7 +310,11 @@ impl Pull {
         if rows.is_empty() {
             return Ok(0);
         }
+        let records = self.node.records();
         let bytes = self.on_staged(slot, move |storage| {
+            for row in &rows {
+                records.check_filing(slot, &row.key)?;
+            }
             let mut newest = BTreeMap::new();
             newest.extend(rows.into_iter().map(|row| (row.key, row.value)));
             let changes: Vec<Change> = newest.into_iter().collect();
@@ -225,10 +324,13 @@ impl Pull {
                 bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
                 if read_back && storage::get(storage, slot, key).map_err(storage_failed)? != *value
                 {
-                    return copy_again(format!(
-                        "the row {} of slot {slot} reads back differently from how it was stored",
-                        printable(key)
-                    ));
+                    let problem = format!(
+                        "a row of slot {slot} reads back differently from how it was stored"
+                    );
+                    return Err(TaskError {
+                        copy_again: true,
+                        ..at_row(key, problem)
+                    });
                 }
             }
             Ok(bytes)
@@ -262,6 +364,13 @@ impl Pull {
     }
 }
 
+fn pause_too_long<T>(slots: &str, took: Duration, limit: Duration) -> StepResult<T> {
+    fail(format!(
+        "comparing {slots} again after the latest writes would pause requests for {took:.1?}, and the limit is \
+         {limit:?}; if every `write` names all keys that it changes, set `Config::trust_named_keys` on the nodes"
+    ))
+}
+
 /// Compares the rows from `from` with the source's digest of them, and returns their bytes.
 fn compare(
     storage: &dyn Storage,
@@ -287,9 +396,8 @@ fn compare(
     scanned.map_err(storage_failed)?;
     if digest.bytes() != page.digest {
         return copy_again(format!(
-            "its copy of slot {slot} differs from the source in the rows from {}; check that every `write` \
-             names all keys that it changes",
-            printable(from)
+            "its copy of slot {slot} differs from the source; check that every `write` names all keys that it \
+             changes"
         ));
     }
     Ok(bytes)

@@ -53,13 +53,13 @@ impl Throttle {
     }
 
     /// At a low rate pages are small, so that changes still flow several times a second.
-    pub(super) fn page_bytes(&self) -> usize {
+    pub(crate) fn page_bytes(&self) -> usize {
         let rate = self.bytes_per_second.map_or(u64::MAX, NonZeroU64::get);
         usize::try_from(rate / 8).map_or(BATCH_BYTES, |bytes| bytes.min(BATCH_BYTES))
     }
 
     /// Accounts for a page whose reading began at `began`, and waits until the rate allows it.
-    pub(super) async fn pay(&self, bytes: usize, began: Instant) {
+    pub(crate) async fn pay(&self, bytes: usize, began: Instant) {
         let Some(rate) = self.bytes_per_second else {
             return;
         };

@@ -4,9 +4,11 @@
 
 mod calls;
 mod conformance;
+mod filing;
 mod history;
 mod memory;
 mod moves;
 mod restores;
 mod rig;
 mod tls;
+mod unnamed;

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, mpsc},
+    time::Duration,
 };
 
 use annulus_shard::{BoxError, Bytes, Change, Slot, Storage, Visitor};
@@ -22,6 +23,9 @@ pub struct Disk {
     /// `apply` reports success and stores nothing.
     pub is_lossy: bool,
     pub is_full: bool,
+    /// The next `scan` takes this long, or fails with this error.
+    pub scan_time: Duration,
+    pub scan_error: Option<BoxError>,
     boot: u64,
 }
 
@@ -106,6 +110,9 @@ impl Memory {
 impl Storage for Memory {
     /// Takes the lock for each row, so that a scan is no snapshot.
     fn scan(&self, slot: Slot, from: &[u8], visit: &mut Visitor<'_>) -> Result<(), BoxError> {
+        let time = std::mem::take(&mut self.disk().scan_time);
+        std::thread::sleep(time);
+        self.disk().scan_error.take().map_or(Ok(()), Err)?;
         let mut from = from.to_vec();
         loop {
             let disk = self.alive()?;

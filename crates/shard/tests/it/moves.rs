@@ -3,7 +3,7 @@
 use std::{num::NonZeroU64, time::Duration};
 
 use annulus_shard::{
-    Bytes, Error, MAX_VALUE_BYTES, ShardMover, Slot, Storage as _,
+    BoxError, Bytes, Error, MAX_VALUE_BYTES, ShardMover, Slot, Storage as _,
     client::{Dial, ring::HashName},
     mover::{
         Perform as _,
@@ -14,7 +14,9 @@ use annulus_shard::{
 
 use crate::{
     memory::{Release, hold},
-    rig::{MOVING, Node, UNTIL_VERIFIED, WHOLE_MOVE, cut_off, key, metric, ring, until},
+    rig::{
+        MOVING, Node, UNTIL_VERIFIED, WHOLE_MOVE, cut_off, key, keys, metric, ring, slot_of, until,
+    },
 };
 
 /// Starts a write of `new`, cancels its call, and leaves its closure waiting just before it stores the row.
@@ -167,7 +169,11 @@ async fn a_copy_does_not_continue_under_another_start_of_tracking() {
     let mut lost = servers.task(Copy, 0);
     lost.target.as_mut().unwrap().address = annulus_test_support::ports::free_endpoint();
     servers.mover.perform(&lost).await.unwrap_err();
-    assert!(servers.attempt(Fence, 0).await.unwrap_err().copy_again);
+    let error = servers.attempt(Fence, 0).await.unwrap_err();
+    assert!(
+        error.copy_again && error.message.contains("no longer tracked"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -180,7 +186,11 @@ async fn changes_beyond_their_memory_start_the_copy_again() {
         a.put(&key(MOVING, number), "new").await.unwrap();
         assert!(metric(&a, "annulus_shard_tracked_bytes") <= 1_000);
     }
-    assert!(servers.attempt(Fence, 0).await.unwrap_err().copy_again);
+    let error = servers.attempt(Fence, 0).await.unwrap_err();
+    assert!(
+        error.copy_again && error.message.contains("`max_tracked_bytes`"),
+        "{error}"
+    );
     assert_eq!(metric(&a, "annulus_shard_tracking_overflows_total"), 1);
     servers.run(&WHOLE_MOVE, 0).await;
     assert_eq!(b.storage.disk().contents.rows.len(), 20);
@@ -206,7 +216,12 @@ async fn a_fence_finds_a_change_that_the_target_did_not_store() {
     servers.run(&UNTIL_VERIFIED, 0).await;
     a.put(&key(MOVING, 0), "row").await.unwrap();
     b.storage.disk().is_lossy = true;
-    assert!(servers.attempt(Fence, 0).await.unwrap_err().copy_again);
+    let error = servers.attempt(Fence, 0).await.unwrap_err();
+    assert!(
+        error.copy_again && error.message.contains("reads back"),
+        "{error}"
+    );
+    assert!(!error.message.contains(&key(MOVING, 0)), "{error}");
 }
 
 #[tokio::test]
@@ -235,13 +250,12 @@ async fn a_throttled_copy_delays_neither_a_fence_nor_a_later_task() {
 #[tokio::test]
 async fn a_slot_of_many_pages_moves_whole_and_is_then_erased() {
     let (servers, [a, b]) = ring().await;
-    let row = |number: u32| {
-        (
-            Bytes::from(format!("{number:05}")),
-            Some(Bytes::from(vec![number as u8; 1_000])),
-        )
+    let row = |(number, key): (usize, String)| {
+        let value = vec![number as u8; 1_005 - key.len()];
+        (Bytes::from(key), Some(Bytes::from(value)))
     };
-    let mut rows: Vec<_> = (0..3_000).map(row).collect();
+    let mut rows: Vec<_> = keys(MOVING).take(3_000).enumerate().map(row).collect();
+    assert_eq!(slot_of(""), MOVING);
     rows.insert(0, (Bytes::new(), Some(Bytes::new())));
     a.storage.apply(MOVING, &rows).unwrap();
     let expected = a.storage.disk().contents.rows.clone();
@@ -254,11 +268,28 @@ async fn a_slot_of_many_pages_moves_whole_and_is_then_erased() {
 }
 
 #[tokio::test]
-async fn a_value_above_the_limit_fails_the_copy_by_name() {
+async fn a_value_above_the_limit_fails_the_copy_without_showing_its_key() {
     let ((servers, [a, _b]), key) = (ring().await, key(MOVING, 0));
     a.put(&key, &"x".repeat(MAX_VALUE_BYTES + 1)).await.unwrap();
     let error = servers.attempt(Copy, 0).await.unwrap_err();
-    assert!(error.message.contains(&format!("\"{key}\"")), "{error}");
+    assert!(error.message.contains("shrink or delete it"), "{error}");
+    assert!(!error.message.contains(&key), "{error}");
+}
+
+#[tokio::test]
+async fn a_storages_error_leaves_the_node_only_if_it_is_the_operating_systems() {
+    let (servers, [a, _b]) = ring().await;
+    let denied = std::io::Error::from_raw_os_error(13);
+    let cases: [(String, BoxError); 2] = [
+        ("this node's log".to_owned(), "cannot parse secret".into()),
+        (denied.to_string(), denied.into()),
+    ];
+    for (expected, cause) in cases {
+        a.storage.disk().scan_error = Some(cause);
+        let error = servers.attempt(Copy, 0).await.unwrap_err();
+        assert!(error.message.contains(&expected), "{error}");
+        assert!(!error.message.contains("secret"), "{error}");
+    }
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use annulus_shard::{
         testing::{TestRing, TestRingConfig},
     },
     mover::{
-        Perform as _,
+        Origin, Perform as _,
         TaskKind::{Activate, Copy, Delete, Fence},
     },
 };
@@ -33,7 +33,7 @@ async fn restore(node: &mut Node, contents: Contents) {
 async fn open(name: &str, records: &[u8]) -> Result<Shard<Memory>, StartError> {
     let (storage, mut config) = (Memory::default(), Config::new(name.parse().unwrap()));
     storage.disk().contents.records = Some(records.to_vec().into());
-    config.map_wait = Default::default();
+    (config.map_wait, config.serve_by_records) = (Default::default(), true);
     Shard::open(storage, cut_off(RING, None), config).await
 }
 
@@ -84,6 +84,60 @@ async fn a_restored_node_stops_serving_the_slots_that_the_map_gives_to_another()
             .await
             .concat()
             .contains("although another member owns them")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_restarted_node_serves_once_it_has_the_map_of_its_own_cluster_or_is_recovered() {
+    let mut config = TestRingConfig::default();
+    (config.name, config.slot_bits) = (RING.to_owned(), 1);
+    let (map, key) = (TestRing::with_config(["a"], config), key(MOVING, 0));
+    let own = map.client().current().unwrap().snapshot().cluster_id;
+    for (cluster, client, is_confirmed) in [
+        (own.to_string(), cut_off(RING, None), false),
+        ("c".repeat(32), map.client(), false),
+        (own.to_string(), map.client(), true),
+    ] {
+        let mut nodes = [
+            Node::start("a", cut_off(RING, None)).await,
+            Node::start("b", cut_off(RING, None)).await,
+        ];
+        let mut servers = Servers::new(&nodes, Dial::default());
+        servers.cluster = cluster;
+        servers.bootstrap().await;
+        let a = &mut nodes[0];
+        (a.client, a.config.serve_by_records) = (client, false);
+        a.restart().await;
+        if !is_confirmed {
+            let is_reported = async || {
+                let findings = servers.findings(0, false).await;
+                findings
+                    .concat()
+                    .contains("no server has confirmed its map")
+            };
+            until(is_reported).await;
+            assert!(matches!(a.get(&key).await, Err(Error::NotServed)));
+            assert!(matches!(a.put(&key, "lost").await, Err(Error::NotServed)));
+            servers.first_activation(Origin::Recovery).await.unwrap();
+        }
+        until(async || a.put(&key, "served").await.is_ok()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_returning_slot_is_not_activated_on_storage_from_before_it_left() {
+    let (servers, [mut a, _b]) = ring().await;
+    let first_term = backup(&a);
+    servers.run(&WHOLE_MOVE, 0).await;
+    servers.run(&UNTIL_VERIFIED, 1).await;
+    let fenced = servers.attempt(Fence, 1).await.unwrap();
+    restore(&mut a, first_term).await;
+    until(async || {
+        let mut activate = servers.task(Activate, 1);
+        activate.cursor = fenced.cursor.clone().unwrap();
+        let error = servers.mover.perform(&activate).await.unwrap_err();
+        error.message.contains("expected the rows of this move")
     })
     .await;
 }

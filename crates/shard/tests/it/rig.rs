@@ -40,12 +40,18 @@ pub type Handler = Arc<
         + Sync,
 >;
 
+pub fn slot_of(key: &str) -> Slot {
+    Slot::of(HashName::Xxh3_64.hash(0, key.as_bytes()), 1)
+}
+
+pub fn keys(slot: Slot) -> impl Iterator<Item = String> {
+    let keys = (0..).map(|number| format!("k{number}"));
+    keys.filter(move |key| slot_of(key) == slot)
+}
+
 /// The key with this number among those of `slot`.
 pub fn key(slot: Slot, number: usize) -> String {
-    let keys = (0..).map(|number| format!("k{number}"));
-    let mut keys =
-        keys.filter(|key| Slot::of(HashName::Xxh3_64.hash(0, key.as_bytes()), 1) == slot);
-    keys.nth(number).unwrap()
+    keys(slot).nth(number).unwrap()
 }
 
 /// A client that never gets a snapshot.
@@ -99,7 +105,8 @@ impl Node {
             listener: TcpListener::bind("127.0.0.1:0").unwrap(),
             running: None,
         };
-        node.config.map_wait = Duration::ZERO;
+        // Most tests restart nodes that have no servers.
+        (node.config.map_wait, node.config.serve_by_records) = (Duration::ZERO, true);
         node.listener.set_nonblocking(true).unwrap();
         node.restart().await;
         node
@@ -210,13 +217,18 @@ impl Servers {
     }
 
     pub async fn bootstrap(&self) {
+        self.first_activation(Origin::Bootstrap).await.unwrap();
+    }
+
+    /// Gives both slots to the first member.
+    pub async fn first_activation(&self, origin: Origin) -> Result<Output, TaskError> {
         let task = Task {
-            origin: Origin::Bootstrap,
+            origin,
             source: None,
             slots: vec![0, 1],
             ..self.task(TaskKind::Activate, 1)
         };
-        self.mover.perform(&task).await.unwrap();
+        self.mover.perform(&task).await
     }
 
     /// A task that moves the slot away from the member `source`, or deletes its copy.
@@ -274,6 +286,10 @@ impl Servers {
 
     /// The findings that contradict a map in which the member `owner` has the moving slot.
     pub async fn audit(&self, owner: usize) -> Vec<String> {
+        self.findings(owner, true).await
+    }
+
+    pub async fn findings(&self, owner: usize, diverged: bool) -> Vec<String> {
         let group = |slot, member: usize| Group {
             slots: vec![slot],
             old: Vec::new(),
@@ -288,8 +304,8 @@ impl Servers {
             fenced_slots: Vec::new(),
         };
         let findings = self.mover.audit(&audit).await.into_iter();
-        let diverged = findings.filter(|finding| finding.diverged);
-        diverged
+        findings
+            .filter(|finding| finding.diverged == diverged)
             .map(|finding| format!("{}: {}", finding.node, finding.message))
             .collect()
     }

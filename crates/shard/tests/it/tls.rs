@@ -1,6 +1,6 @@
 //! Who may order steps and read rows, and whom the owner sees as a forwarded call's caller.
 
-use std::sync::Arc;
+use std::{net::TcpListener, os::fd::AsFd as _, sync::Arc};
 
 use annulus_security::{Authority, CA_VALIDITY, CERT_VALIDITY, Caller, Expect, Tls};
 use annulus_shard::{
@@ -13,6 +13,7 @@ use annulus_shard::{
 };
 use http::{Request, Response};
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 use tonic::{Code, Status, body::Body, metadata::MetadataValue};
 use tower::ServiceExt as _;
 
@@ -146,5 +147,34 @@ async fn a_node_does_not_start_with_another_certificate() {
         let opened =
             Shard::open(Memory::default(), client, Config::new("a".parse().unwrap())).await;
         assert!(matches!(opened, Err(StartError::Identity(_))), "{identity}");
+    }
+}
+
+#[tokio::test]
+async fn a_listener_off_loopback_needs_tls_or_the_opt_in() {
+    let pki = Pki::new();
+    let node = pki.tls("node/a");
+    for (address, tls, insecure, is_allowed) in [
+        ("0.0.0.0:0", None, false, false),
+        ("0.0.0.0:0", None, true, true),
+        ("0.0.0.0:0", Some(node), false, true),
+        ("127.0.0.1:0", None, false, true),
+    ] {
+        let mut config = Config::new("a".parse().unwrap());
+        config.insecure = insecure;
+        let shard = Shard::open(Memory::default(), cut_off(RING, tls), config)
+            .await
+            .unwrap();
+        // The socket is only bound, so nothing can connect to it.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(address.parse().unwrap()).unwrap();
+        let listener = TcpListener::from(socket.as_fd().try_clone_to_owned().unwrap());
+        let served = shard
+            .server()
+            .serve(listener.try_into().unwrap(), async {})
+            .await;
+        let is_refused =
+            served.is_err_and(|error| error.to_string().contains("`Config::insecure`"));
+        assert_eq!(is_refused, !is_allowed, "{address} {insecure}");
     }
 }

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use annulus_client::{AdminClient, Dial};
+use annulus_client::{AdminClient, Dial, ring::HashName};
 use annulus_counter::{node::Disk, ops::Ops, subscriber::Counters};
 use annulus_shard::{
     Bytes, Change, ShardMover, Slot, Storage as _,
@@ -186,10 +186,19 @@ fn peak_mb(process: &Process) -> f64 {
 fn fill(file: &Path, megabytes: usize) {
     let (disk, mut random) = (Disk::open(file).expect("a new file"), 1);
     for slot in 0..SLOTS {
+        let tag = (0..)
+            .map(|number| format!("{number:05}"))
+            .find(|tag| {
+                Slot::of(
+                    HashName::default().hash(0, tag.as_bytes()),
+                    SLOTS.ilog2() as u8,
+                ) == Slot(slot)
+            })
+            .expect("a tag of each slot");
         let row = |number| {
             let words = (0..VALUE_BYTES / 8).flat_map(|_| setup::next(&mut random).to_le_bytes());
             (
-                Bytes::from(format!("row{number:013}")),
+                Bytes::from(format!("{{{tag}}}{number:09}")),
                 Some(words.collect()),
             )
         };
