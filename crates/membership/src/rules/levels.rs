@@ -176,6 +176,8 @@ pub(crate) struct Rules {
     pub(crate) unblocks_maintenance: bool,
     /// Whether an external ring keeps finished slots in a large published target, and records its last detour.
     pub(crate) keeps_finished_slots: bool,
+    /// Whether an external ring's snapshots name the last move to each member.
+    pub(crate) publishes_received: bool,
     /// Whether the state's hash covers a ring's tables in binary form, instead of as JSON.
     pub(crate) hashes_binary_tables: bool,
     /// Whether moves outside maintenance pass over a new owner to which they keep failing, and the end of a
@@ -229,6 +231,7 @@ const LEVEL_1: Rules = Rules {
     interrupts_copies: false,
     unblocks_maintenance: false,
     keeps_finished_slots: false,
+    publishes_received: false,
     hashes_binary_tables: false,
     passes_over_heirs: false,
     recovery_reason: recovered,
@@ -292,6 +295,7 @@ const LEVEL_7: Rules = Rules {
 /// Not released yet.
 const LEVEL_8: Rules = Rules {
     records_activations: true,
+    publishes_received: true,
     ..LEVEL_7
 };
 

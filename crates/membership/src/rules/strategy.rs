@@ -241,6 +241,11 @@ impl RingState {
         placement.services = self.services();
         placement.buckets = self.buckets.iter().cloned().zip(0..).collect();
         placement.finished_slots = self.external.finished.len();
+        let received = self.external.received.iter();
+        placement.received = received
+            .filter(|(node, _)| self.members.contains_key(*node))
+            .map(|(node, fence)| (node.clone(), (fence.generation, fence.counter)))
+            .collect();
         if !matches!(strategy, Strategy::Tokens { .. }) {
             return placement;
         }

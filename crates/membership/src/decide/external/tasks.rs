@@ -112,6 +112,11 @@ pub(super) fn finish(
                 ..fence.clone()
             };
             events.push(ExternalEvent::Switched(id).into());
+            if let Some(target) = &slot_move.target
+                && state.rules().publishes_received
+            {
+                events.push(ExternalEvent::Received(target.clone(), token).into());
+            }
             events.push(ExternalEvent::Claimed(id, claim).into());
         }
         (Task::Activate, ..) if !slot_move.is_first_activation() => {

@@ -28,6 +28,11 @@ impl RingState {
             ExternalEvent::Done(id, cursor) => self.complete(*id, cursor.as_ref(), now_ms, wall_ms),
             ExternalEvent::Switched(id) => self.switch(*id),
             ExternalEvent::Activated(counter, slots) => self.record_activation(*counter, slots),
+            ExternalEvent::Received(node, fence) => {
+                let received = &mut self.external.received;
+                received.retain(|node, _| self.members.contains_key(node));
+                received.insert(node.clone(), *fence);
+            }
             ExternalEvent::Failed {
                 id,
                 error,

@@ -20,6 +20,8 @@ pub enum ExternalEvent {
     Switched(MoveId),
     /// The stores have saved the token with this counter as the activation of these slots.
     Activated(u64, Vec<Slot>),
+    /// The fence with this token has switched slots to this member.
+    Received(NodeId, super::Token),
     /// An attempt at a move's task failed.
     Failed {
         /// The move.
@@ -71,6 +73,7 @@ impl ExternalEvent {
     pub(crate) fn publishes(&self) -> bool {
         match self {
             Self::Switched(_)
+            | Self::Received(..)
             | Self::OwnerSet(..)
             | Self::OwnersPlanned(_)
             | Self::EpochRenewed

@@ -72,6 +72,10 @@ pub struct External {
     /// For each slot, the latest owners that the store's elections have replaced, oldest first.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub deposed: BTreeMap<Slot, Vec<Deposed>>,
+    /// For each member, the token of the fence that last switched slots to it. Snapshots publish it, so that a
+    /// store that was restored from before that move can tell, even if the slots were its own then too.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub received: BTreeMap<NodeId, Token>,
     /// The operator's value for [`Self::concurrent_moves`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub move_limit: Option<u32>,
