@@ -290,7 +290,6 @@ impl Fence {
                     Counts::parse(transition.as_deref(), &counts),
                 ))
             })?;
-        self.synced.take_if(|_| self.refill.is_hold_over());
         self.drops.extend(dropped);
         self.gaps.follow(&self.refill);
         // This precedes a new refill, so that a write which is dropped during it lists its slot again.
@@ -460,7 +459,7 @@ impl Fence {
             }
         };
         state.lost = self.refill.loss(view, &state, earlier.as_ref(), marked);
-        self.refill.hold(view, &state, &mut plan);
+        Refill::hold(view, &state, &mut plan);
         if starts_refill {
             Refill::accept_copies(view, &state, &mut plan);
         }

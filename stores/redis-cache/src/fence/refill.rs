@@ -1,10 +1,7 @@
 //! The fence's part in a refill. It lists the slots that have lost their entries until the leader has recorded
 //! them, and keeps an emptied owner from serving meanwhile.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::collections::BTreeSet;
 
 use annulus_agent::NodeView;
 use annulus_proto::v1::RefillTerms;
@@ -13,10 +10,6 @@ use tracing::warn;
 
 use super::state::{Plan, State};
 use crate::client::is_down;
-
-/// How long an emptied owner waits to be replaced. It outlasts an election, but writes must not depend on the
-/// control plane for good.
-const MAX_HOLD: Duration = Duration::from_secs(15);
 
 /// The slots that have lost their entries since the leader last recorded a loss.
 #[derive(Clone, Debug, Default)]
@@ -55,20 +48,11 @@ pub(super) fn is_emptied(view: &NodeView, state: &State, slot: Slot, has_served:
 pub(crate) struct Refill {
     /// From the adopted view. `None` if the ring refills no replicas.
     pub terms: Option<RefillTerms>,
-    is_holding: bool,
-    /// Set by the first check after the purge, which may itself take longer than a hold.
-    pub hold_until: Option<Instant>,
 }
 
 impl Refill {
     pub(super) fn is_running(&self) -> bool {
         self.terms.is_some_and(|terms| terms.running)
-    }
-
-    /// Whether the held slots must open although the leader has not answered.
-    pub(super) fn is_hold_over(&mut self) -> bool {
-        let now = Instant::now();
-        self.is_holding && now >= *self.hold_until.get_or_insert(now + MAX_HOLD)
     }
 
     /// Lets the incoming slots of a refill keep their entries, since they never left the write set. Returns
@@ -119,22 +103,23 @@ impl Refill {
         Some(loss).filter(|loss| !loss.slots.is_empty())
     }
 
-    /// Keeps the lost slots that this node owns closed. Reads then go to another replica, and writes wait. A command
-    /// such as `INCR` would otherwise run on a missing key, and its result would replace the other replicas' value.
-    pub(super) fn hold(&mut self, view: &NodeView, state: &State, plan: &mut Plan) {
+    /// Keeps the lost slots that this node owns closed until the leader has recorded their loss, however long that
+    /// takes. Reads then go to another replica, and writes wait. A command such as `INCR` would otherwise run on a
+    /// missing key, and its result would replace the other replicas' value.
+    pub(super) fn hold(view: &NodeView, state: &State, plan: &mut Plan) {
+        let Some((loss, lookup)) = state.lost.as_ref().zip(view.lookup.as_ref()) else {
+            return;
+        };
+        let is_peer = |node: &Handle| Some(*node) != view.own && !is_down(lookup, *node);
+        let has_peer = |slot: Slot| view.sets(slot).write_set().iter().any(is_peer);
+        let is_held = |slot| loss.slots.contains(&slot) && view.owns(slot) && has_peer(slot);
         let count = plan.open.len();
-        if let Some((loss, lookup)) = state.lost.as_ref().zip(view.lookup.as_ref()) {
-            let is_peer = |node: &Handle| Some(*node) != view.own && !is_down(lookup, *node);
-            let has_peer = |slot: Slot| view.sets(slot).write_set().iter().any(is_peer);
-            let is_held = |slot| loss.slots.contains(&slot) && view.owns(slot) && has_peer(slot);
-            match self.is_hold_over() {
-                true => {
-                    warn!("the leader has not replaced this emptied owner, opening its slots cold")
-                }
-                false => plan.open.retain(|slot, _| !is_held(*slot)),
-            }
+        plan.open.retain(|slot, _| !is_held(*slot));
+        if let slots @ 1.. = count - plan.open.len() {
+            warn!(
+                slots,
+                "refusing writes to emptied slots until the leader gives them to another replica"
+            );
         }
-        self.is_holding = plan.open.len() < count;
-        self.hold_until = self.hold_until.filter(|_| self.is_holding);
     }
 }

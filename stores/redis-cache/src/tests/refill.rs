@@ -1,7 +1,5 @@
 //! What the fence of an emptied replica reports and serves, before and during its refill.
 
-use std::time::Instant;
-
 use annulus_proto::v1::{RefillTerms, ReplicaGaps};
 use annulus_ring::{
     Availability::{Down, Up},
@@ -78,7 +76,7 @@ fn refill(ring: &Ring) -> Ring {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn an_emptied_owner_serves_nothing_until_the_leader_answers_or_the_hold_ends() {
+fn an_emptied_owner_serves_nothing_until_the_leader_answers() {
     let ring = Ring::new(&[A, B]);
     let mut a = Replica::bootstrap(&ring);
     let loss = a.restart_server();
@@ -91,9 +89,6 @@ fn an_emptied_owner_serves_nothing_until_the_leader_answers_or_the_hold_ends() {
         "after a restart of the agent"
     );
     assert!(a.node.write(&ring, "k", "v", "first").is_err());
-    a.fence.refill.hold_until = Some(Instant::now());
-    assert_eq!(a.check(), Some(loss));
-    assert_eq!(a.node.get(&ring, "k"), "miss");
 
     let second = a.restart_server();
     assert_eq!(a.adopt(&ring, loss), Some(second));
@@ -250,9 +245,8 @@ fn an_emptied_owner_whose_clock_was_set_back_leaves_no_stale_value() {
         version.parse::<u64>().unwrap()
     };
     let before = Vec::from_iter((0..20).map(|_| write(&owner)));
-    owner.restart_server();
-    owner.fence.refill.hold_until = Some(Instant::now());
-    owner.check();
+    let loss = owner.restart_server();
+    owner.adopt(&ring, loss);
 
     let ring = Ring::new(&[B, A]);
     let replica = Replica::bootstrap(&ring);
