@@ -11,7 +11,7 @@ from harness.processes import TIMEOUT, wait_until
 
 HERE = Path(__file__).resolve().parent
 KEEP = "--keep-on-restart"
-STRICT = "--keep-entries"
+LOSSY = "--keep-entries=false"
 RESTARTS = "restarting pod/n1\nevery pod is up to date and ready\n"
 REFUSES, WAITS = "not restarting pod/n1", "waiting to restart pod/n1"
 WARNS = "warning: restarting pod/n1 can lose Redis entries"
@@ -60,24 +60,28 @@ def roll(
 
 
 class RollTest(unittest.TestCase):
-    def test_the_only_copy_is_kept_moved_or_lost_with_a_warning(self) -> None:
+    def test_the_only_copy_is_kept_moved_or_lost_only_on_request(self) -> None:
         with running_fleet(slot_bits=4) as fleet:
             fleet.bootstrap(fleet.add(REDIS, 2), {})
             for old, new in ("", ""), (KEEP, ""), ("", KEEP):
-                self.assertIn(REFUSES, roll(fleet, STRICT, old=old, new=new))
-            self.assertEqual(roll(fleet, STRICT, old=KEEP, new=KEEP), RESTARTS)
-            self.assertIn(WARNS, roll(fleet))
-            self.assertEqual(roll(fleet, STRICT, ring="uncreated"), RESTARTS)
+                self.assertIn(REFUSES, roll(fleet, old=old, new=new))
+            self.assertEqual(roll(fleet, old=KEEP, new=KEEP), RESTARTS)
+            self.assertIn(LOSSY, roll(fleet, "--keep-entries"))
+            self.assertIn(WARNS, roll(fleet, LOSSY))
+            fleet.run(f"ring balance {RING} on")
+            self.assertIn(f"ring balance {RING} off", roll(fleet, old=KEEP, new=KEEP))
+            fleet.run(f"ring balance {RING} off")
+            self.assertEqual(roll(fleet, ring="uncreated"), RESTARTS)
             fleet.run(f"node weight {RING} n1 0")
-            self.assertEqual(roll(fleet, STRICT), RESTARTS)
+            self.assertEqual(roll(fleet), RESTARTS)
             before, after = "2029-12-31T23:59:59Z", "2030-01-01T00:00:01Z"
-            self.assertEqual(roll(fleet, STRICT, changed=after), RESTARTS)
-            self.assertNotIn("restarting", roll(fleet, STRICT, changed=before))
-            denied = roll(fleet, STRICT, changed=after, forbidden="secret/")
+            self.assertEqual(roll(fleet, changed=after), RESTARTS)
+            self.assertNotIn("restarting", roll(fleet, changed=before))
+            denied = roll(fleet, changed=after, forbidden="secret/")
             self.assertIn("cannot tell whether secret/password has changed", denied)
             for verb in " exec ", " get pod/":
-                self.assertIn(WARNS, roll(fleet, forbidden=verb))
-                self.assertIn(REFUSES, roll(fleet, STRICT, forbidden=verb))
+                self.assertIn(WARNS, roll(fleet, LOSSY, forbidden=verb))
+                self.assertIn(REFUSES, roll(fleet, forbidden=verb))
 
     def test_a_replica_waits_until_another_can_refill_it(self) -> None:
         with running_fleet(slot_bits=4, rf=2) as fleet:
@@ -88,12 +92,13 @@ class RollTest(unittest.TestCase):
             peer.config_set("maxmemory-policy", "volatile-lru")
             peer.config_set("maxmemory", "12mb")
             wait_until("the eviction", lambda: not peer.exists("large"))
-            self.assertIn("warning: restarting n1 can lose keys", roll(fleet, STRICT))
+            self.assertIn("warning: restarting n1 can lose keys", roll(fleet))
             fleet.run(f"node maintain {RING} n2 --for 10m --wait")
             self.assertIn(WAITS, roll(fleet))
-            self.assertIn(WARNS, roll(fleet, "--wait", "1"))
+            self.assertIn(REFUSES, roll(fleet, "--wait", "0"))
+            self.assertIn(WARNS, roll(fleet, LOSSY, "--wait", "1"))
             fleet.run(f"ring set {RING} --warm-up off")
-            refusal = roll(fleet, STRICT)
+            refusal = roll(fleet)
             self.assertIn(REFUSES, refusal)
             self.assertNotIn("node weight", refusal)
             self.assertIn(f"ring set {RING} --warm-up", refusal)
