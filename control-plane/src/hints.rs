@@ -2,15 +2,33 @@
 //!
 //! Lower layers write the placeholder `RING` when they do not know the ring's name.
 
-use annulus_membership::{Change, PinKind};
+use annulus_membership::{Change, PinKind, balance::Cause};
 use annulus_ring::{NodeId, Strategy};
 
 /// Separates a rejection from the earlier requests that explain it, which end the message.
 pub const EARLIER: &str = "; earlier: ";
 
-/// Why the leader aborted a change whose entries `node` cannot read.
-pub(crate) fn unreadable(node: &NodeId) -> String {
-    format!("the server of {node} cannot read the format of a key that moves to it")
+/// Why the leader aborted a change in which `node` dropped an entry, and the remedy. Without a cause, the node cannot
+/// read the entry.
+pub(crate) fn dropped_key(node: &NodeId, cause: Option<Cause>) -> String {
+    match cause {
+        None => format!(
+            "the server of {node} cannot read the format of a key that moves to it; use a server of the same \
+             kind and version as the others"
+        ),
+        Some(Cause::Full) => format!(
+            "the server of {node} lacks the memory for the keys that move to it; raise its memory limit, or add \
+             nodes first"
+        ),
+        Some(Cause::TooLarge) => format!(
+            "{node} found a key that is too large to move; delete or split the key, which the agent logs unless \
+             it was written during the move"
+        ),
+        Some(Cause::Slow) => {
+            format!("{node} cannot copy its keys within the ring's warm-up; set a longer --warm-up")
+        }
+        Some(cause) => format!("{node} {cause}"),
+    }
 }
 
 /// The command that requests `change` with `--accept`. `None` for a removal, whose flag only accepts fewer zones.

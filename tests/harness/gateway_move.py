@@ -42,14 +42,20 @@ class Move:
     """Joins a new server or drains a member, and returns once the copy has begun."""
 
     def __init__(
-        self, fleet: Fleet, verb: str, program: str = REDIS, node: str = ""
+        self,
+        fleet: Fleet,
+        verb: str,
+        program: str = REDIS,
+        node: str = "",
+        flags: str = "",
     ) -> None:
         self._fleet, self._before = fleet, holders(fleet)
         if verb == "join":
             self.node = node or fleet.add(program, 1, THROTTLE)[0]
         else:
             self.node = node or min(self._before)
-        self.id = fleet.run(f"node {verb} {RING} {self.node} --detach")["change_id"]
+        line = f"node {verb} {RING} {self.node} --detach {flags}"
+        self.id = fleet.run(line)["change_id"]
         wait_until("the copy", lambda: current_step(fleet) >= COPYING)
 
     def pause(self) -> None:

@@ -91,7 +91,7 @@ class ImageTest(GatewayCase):
         self.assertCountEqual(popped + self.client.call("LPOP", key, 9_999), pushed)
 
     def test_key_that_is_too_large_to_move_is_dropped_and_counted(self) -> None:
-        move = Move(self.fleet, "join")
+        move = Move(self.fleet, "join", flags="--accept")
         key, *_ = move.pause_after_first_keys()
         size = 300 << 20
         self.assertEqual(self.client.call("SETRANGE", key, size - 1, "x"), size)

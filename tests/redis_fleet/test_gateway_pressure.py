@@ -116,7 +116,9 @@ class Redis7Test(GatewayCase):
 
         self.limit_memory(TARGET_ROOM)
         with repeating([self.send]):
-            move = Move(self.fleet, verb, node="n2" if verb == "join" else "n1")
+            node = "n2" if verb == "join" else "n1"
+            flags = "--accept" if "target" in self.full else ""
+            move = Move(self.fleet, verb, node=node, flags=flags)
             move.wait_for_soak()
             self.fleet.wait_for_adoption()
         switched = self.fleet.client.table()

@@ -119,7 +119,7 @@ class FaultTest(unittest.TestCase):
             fleet.add(REDIS, 1)
             incoming = fleet.servers["n2"]
             incoming.config_set("maxmemory", incoming.info()["used_memory"] + 500_000)
-            notes = fleet.run(f"node join {RING} n2")["notes"]
+            notes = fleet.run(f"node join {RING} n2 --accept")["notes"]
             fleet.wait_for_adoption()
             misses = read_all(fleet).count(None)
             report = f"the cache is colder than planned: entries skipped: {misses}"

@@ -5,6 +5,7 @@ import unittest
 from pathlib import Path
 
 from harness.fleet import RING, running_fleet
+from harness.processes import wait_until
 
 REDIS = "redis-server"
 KEYS = [f"user:{index}" for index in range(500)]
@@ -20,6 +21,13 @@ class WarmUpTest(unittest.TestCase):
                 it["code"]: it["severity"] for it in fleet.run("check")["findings"]
             }
             self.assertEqual(found["no_warm_up"], "notice")
+            wait_until(
+                "the count",
+                lambda: "'keys': '500'" in str(fleet.run(f"ring show {RING}")),
+            )
+            with self.assertRaisesRegex(RuntimeError, "aborted: .*--warm-up"):
+                fleet.run(f"node join {RING} n2")
+            fleet.wait_for_agents(["n2"])
 
             file = Path(home, "ring.toml")
             members = "members = [{ node = 'n1' }, { node = 'n2' }]"

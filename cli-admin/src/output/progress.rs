@@ -170,7 +170,7 @@ fn ring_is_gone(error: &AdminError) -> bool {
 /// The next step after the leader has aborted a change that `command` repeats.
 pub fn unreadable_advice(command: &str) -> String {
     format!(
-        "no moving key was lost; use a server of the same kind and version as the others, or drop such keys with `{command}`"
+        "no moving key was lost; resolve the cause and repeat the change, or drop such keys with `{command}`"
     )
 }
 

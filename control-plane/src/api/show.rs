@@ -458,7 +458,7 @@ pub(super) fn change(id: u64, record: &ChangeRecord) -> v1::ChangeStatus {
         ChangePhase::Done => (v1::ChangeState::Done, cold),
         ChangePhase::Aborted => (
             v1::ChangeState::Aborted,
-            match unreadable.map(hints::unreadable) {
+            match unreadable.map(|node| hints::dropped_key(node, record.drop_cause)) {
                 Some(cause) if cold.is_empty() => cause,
                 Some(cause) => format!("{cause}; {cold}"),
                 None => cold,

@@ -61,9 +61,17 @@ pub(super) fn automatic(context: &Context, command: Command) -> Command {
             let details = changes_of(context, ring, *transition);
             ("cold_move".to_owned(), details, cold.to_string())
         }
-        RingCommand::AbortUnreadable { transition, node } => {
+        RingCommand::AbortUnreadable {
+            transition,
+            node,
+            cause,
+        } => {
             let details = changes_of(context, ring, *transition);
-            ("auto_abort".to_owned(), details, hints::unreadable(node))
+            (
+                "auto_abort".to_owned(),
+                details,
+                hints::dropped_key(node, *cause),
+            )
         }
         RingCommand::AbortRound {
             transition,

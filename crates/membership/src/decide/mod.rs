@@ -334,9 +334,11 @@ fn decide_shared(
             .map(|decision| change::mark(decision, Event::UnreadableAccepted)),
         RingCommand::KeepForeignKeys(command) => decide_ring(state, name, ring, command)
             .map(|decision| change::mark(decision, Event::ForeignKeysKept)),
-        RingCommand::AbortUnreadable { transition, node } => {
-            unreadable::abort(ring, *transition, node)
-        }
+        RingCommand::AbortUnreadable {
+            transition,
+            node,
+            cause,
+        } => unreadable::abort(ring, *transition, node, *cause),
         RingCommand::RecordCold { transition, cold } => {
             advance::record_cold(ring, *transition, *cold)
         }

@@ -1,10 +1,10 @@
-//! Changes that move a cache's entries to a node which cannot read their format.
+//! Changes that cannot copy some of a cache's entries.
 
 use annulus_ring::{NodeId, Step, TransitionId};
 
 use super::Decision;
 use crate::{
-    model::{Event, Rejection, RingState},
+    model::{Event, Rejection, RingState, balance::Cause},
     rules::cache,
 };
 
@@ -13,6 +13,7 @@ pub(super) fn abort(
     ring: &RingState,
     id: TransitionId,
     node: &NodeId,
+    cause: Option<Cause>,
 ) -> Result<Decision, Rejection> {
     let transition = ring.running(id)?;
     if transition.step == Step::FlippingBack {
@@ -36,7 +37,7 @@ pub(super) fn abort(
     events.extend(
         aborted
             .into_iter()
-            .map(|change| Event::UnreadableFound(change, node.clone())),
+            .map(|change| Event::UnreadableFound(change, node.clone(), cause)),
     );
     events.push(end);
     Ok(events.into())

@@ -22,6 +22,7 @@ impl RingState {
             accepts_unreadable: false,
             keeps_foreign_keys: false,
             unreadable_on: None,
+            drop_cause: None,
         };
         self.changes.insert(id, record);
         self.next_change = ChangeId(id.0 + 1);

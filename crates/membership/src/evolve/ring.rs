@@ -76,13 +76,14 @@ impl RingState {
                     record.keeps_foreign_keys = true;
                 }
             }
-            Event::UnreadableFound(id, node) => {
+            Event::UnreadableFound(id, node, cause) => {
                 if let Some(record) = self.changes.get_mut(id) {
                     // A running change ends with its transition, which may have to roll back first.
                     if record.phase == ChangePhase::Queued {
                         record.phase = ChangePhase::Aborted;
                     }
                     record.unreadable_on = Some(node.clone());
+                    record.drop_cause = *cause;
                 }
             }
             Event::SelfServiceSet(allowed) => self.sidecars.self_service = *allowed,

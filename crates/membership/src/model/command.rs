@@ -313,16 +313,19 @@ pub enum RingCommand {
         /// The number of keys.
         keys: u64,
     },
-    /// Runs a command that requests changes, and lets them drop entries that their new node cannot read.
+    /// Runs a command that requests changes, and lets them drop entries that cannot be copied to their new node.
     AcceptUnreadable(Box<RingCommand>),
     /// Runs a command that requests a join, whose `accept` then does not let the node delete keys that it holds.
     KeepForeignKeys(Box<RingCommand>),
-    /// Aborts the running changes that may not drop unreadable entries. The others return to the queue.
+    /// Aborts the running changes that may not drop entries. The others return to the queue.
     AbortUnreadable {
         /// The running transition, which rolls back first if it has switched.
         transition: TransitionId,
-        /// The node that cannot read an entry.
+        /// The node that has dropped an entry.
         node: NodeId,
+        /// Why it has, unless it cannot read the entry.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<super::balance::Cause>,
     },
     /// Refills a cache's replicas that have lost their entries.
     Refill(super::refill::RefillCommand),

@@ -188,8 +188,8 @@ pub enum Event {
     UnreadableAccepted(ChangeId),
     /// The join must not delete keys that its node holds.
     ForeignKeysKept(ChangeId),
-    /// The leader aborted a change, because this node cannot read an entry.
-    UnreadableFound(ChangeId, NodeId),
+    /// The leader aborted a change, because this node has dropped an entry. Without a cause, it cannot read it.
+    UnreadableFound(ChangeId, NodeId, Option<balance::Cause>),
     /// A new replica became the owner of switched slots.
     IncomingPromoted {
         /// The new owner.

@@ -307,15 +307,18 @@ pub struct ChangeRecord {
     /// On a cache ring: what the change failed to move, if anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cold: Option<super::ColdMove>,
-    /// On a cache ring: whether the change may drop entries that their new node cannot read.
+    /// On a cache ring: whether the change may drop entries that cannot be copied to their new node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub accepts_unreadable: bool,
     /// On a cache ring: whether the join's `accept` covers only its placement.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_foreign_keys: bool,
-    /// The node that could not read an entry, if the leader aborted the change for that reason.
+    /// The node that dropped an entry, if the leader aborted the change for that reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreadable_on: Option<NodeId>,
+    /// Why that node dropped the entry, unless it could not read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drop_cause: Option<super::balance::Cause>,
 }
 
 impl ChangeRecord {

@@ -2,7 +2,7 @@
 
 use annulus_membership::{
     Change, ChangeId, ChangePhase, DropCounts, ForcedRemoval, Rejection, Requester, RingCommand,
-    WarmUp, check_abort, reports::WarmUpLoss,
+    WarmUp, balance::Cause, check_abort, reports::WarmUpLoss,
 };
 use annulus_ring::{FeatureLevel, Step, Weight};
 
@@ -29,6 +29,17 @@ fn cannot_read(world: &mut World, node: &str, incoming: u64, outgoing: u64) {
         dropped: unreadable(incoming),
         rollback_dropped: unreadable(outgoing),
     });
+    world.nodes_act();
+}
+
+/// Makes `node` report one dropped entry.
+fn drops(world: &mut World, node: &str, cause: Cause) {
+    cannot_read(world, node, 0, 0);
+    let node = world.nodes.get_mut(&id(node)).unwrap();
+    let loss = node.warm_up_loss.as_mut().unwrap();
+    loss.skipped_entries = 1;
+    loss.dropped.full = (cause == Cause::Full).into();
+    loss.dropped.too_large = (cause == Cause::TooLarge).into();
     world.nodes_act();
 }
 
@@ -114,6 +125,75 @@ fn an_unreadable_entry_aborts_every_planned_change_unless_that_is_accepted() {
 }
 
 #[test]
+fn an_entry_that_lacks_memory_or_is_too_large_aborts_a_change_unless_that_is_accepted() {
+    for (node, cause) in [("x", Cause::Full), ("a", Cause::TooLarge)] {
+        for (level, accepts) in [(8, false), (8, true), (7, false)] {
+            let mut world = cache(FeatureLevel(level), BY_TIME, 0);
+            let (join, [(mut command, _), ..]) =
+                (world.ring_state().next_change, requests(&mut world));
+            if accepts {
+                command = RingCommand::AcceptUnreadable(command.into());
+            }
+            world.ring_command(command).unwrap();
+            reach(&mut world, Step::Copying);
+            drops(&mut world, node, cause);
+            if accepts || level == 7 {
+                assert_eq!(outcome(&mut world, join).unwrap().skipped_entries, 1);
+            } else {
+                assert_aborts(&mut world, join, node);
+                assert_eq!(world.ring_state().changes[&join].drop_cause, Some(cause));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_server_that_outlasts_the_warm_up_aborts_its_join_unless_the_limit_is_zero() {
+    for time_ms in [5_000, 0] {
+        let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);
+        let join = slow_join(&mut world);
+        let warm_up = WarmUp::Time { time_ms };
+        world
+            .ring_command(RingCommand::SetWarmUp { warm_up })
+            .unwrap();
+        world.nodes.get_mut(&id("x")).unwrap().outlives_agent = true;
+        world.nodes_act();
+        if time_ms == 0 {
+            assert!(outcome(&mut world, join).unwrap().unfinished > 0);
+        } else {
+            assert_aborts(&mut world, join, "x");
+            assert_eq!(
+                world.ring_state().changes[&join].drop_cause,
+                Some(Cause::Slow)
+            );
+        }
+    }
+}
+
+#[test]
+fn a_ring_without_a_warm_up_aborts_a_join_if_its_servers_hold_keys() {
+    for (keys, phase) in [(1, ChangePhase::Aborted), (0, ChangePhase::Done)] {
+        let mut world = cache(FeatureLevel::NEWEST, WarmUp::None, 0);
+        world.nodes.get_mut(&id("a")).unwrap().outlives_agent = true;
+        world.reports.set_stored_keys(&id("a"), keys);
+        world.nodes_act();
+        let join = world.join("x").unwrap();
+        world.run_to_rest();
+        assert_eq!(world.ring_state().changes[&join].phase, phase);
+    }
+}
+
+#[test]
+fn a_full_member_does_not_abort_the_join_that_relieves_it() {
+    let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);
+    let join = world.join("x").unwrap();
+    reach(&mut world, Step::Copying);
+    drops(&mut world, "a", Cause::Full);
+    world.run_to_rest();
+    assert_eq!(world.ring_state().changes[&join].phase, ChangePhase::Done);
+}
+
+#[test]
 fn an_unreadable_entry_aborts_a_join_after_its_warm_up_has_run_out() {
     let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);
     let join = slow_join(&mut world);
@@ -159,7 +239,11 @@ fn an_unreadable_entry_aborts_neither_a_removal_nor_the_drain_of_a_stopping_node
         world.ring_command(command).unwrap();
         reach(&mut world, Step::Copying);
         let (transition, node) = (world.ring_state().last_transition, id("b"));
-        let forged = world.ring_command(RingCommand::AbortUnreadable { transition, node });
+        let forged = world.ring_command(RingCommand::AbortUnreadable {
+            transition,
+            node,
+            cause: None,
+        });
         assert!(matches!(forged, Err(Rejection::NothingToReplan { .. })));
         cannot_read(&mut world, "b", 1, 0);
         assert_eq!(outcome(&mut world, change).unwrap().dropped, unreadable(1));

@@ -1,17 +1,20 @@
-//! A cache's warm-up that falls short: the leader repeats it while time remains, aborts it if a node cannot read the
-//! entries, and otherwise records what is missing.
+//! A cache's warm-up that falls short: the leader repeats it while time remains, aborts it if an entry cannot
+//! be copied, and otherwise records what is missing.
 //!
 //! A purge also deletes the fields that keep a copied entry from undoing a client's write. Only a new session
 //! rejects every entry that was read before the purge, so the whole transition starts again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_ring::{NodeId, SessionId, Step, TransitionId};
+use annulus_ring::{NodeId, SessionId, Slot, Step, TransitionId};
 
 use super::current;
 use crate::{
     health::risk::check_abort,
-    model::{ChangePhase, ColdMove, DropCounts, RingCommand, RingState, State, TransitionState},
+    model::{
+        ChangePhase, ColdMove, DropCounts, RingCommand, RingState, State, TransitionState,
+        balance::Cause,
+    },
     reports::{Reports, WarmUpLoss},
     rules::{cache, evidence},
 };
@@ -79,7 +82,69 @@ pub(super) fn repeat(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Op
     })
 }
 
-/// Aborts the planned changes once a member reports an entry that it cannot read.
+/// Why `node` has dropped an entry that an abort would keep, if it has.
+fn drop_cause(
+    ring: &RingState,
+    transition: &TransitionState,
+    reports: &Reports,
+    node: &NodeId,
+) -> Option<Cause> {
+    let dropped = loss(ring, transition, reports, node)?.dropped;
+    // A full replica that only keeps slots drops writes with or without the change, which may be meant to relieve it.
+    let receives = || {
+        let mut slots = transition.target.keys();
+        let own = ring.handle(node);
+        slots.any(|slot| ring.sets(*slot).gainers().any(|gainer| Some(gainer) == own))
+    };
+    if dropped.unreadable > 0 {
+        Some(Cause::Unreadable)
+    } else if dropped.full > 0 && receives() {
+        Some(Cause::Full)
+    } else {
+        (dropped.too_large > 0).then_some(Cause::TooLarge)
+    }
+}
+
+/// A Redis server, or a store like it, that is about to get slots without their entries, because the warm-up has run
+/// out or the ring has none. A hit ratio and a limit of 0 ask for that.
+fn overdue(
+    state: &State,
+    ring: &RingState,
+    transition: &TransitionState,
+    reports: &Reports,
+) -> Option<NodeId> {
+    let warm_up = ring.config.warm_up;
+    let server =
+        |node: &NodeId| current(ring, reports, node).filter(|report| report.store_outlives_agent);
+    if warm_up.is_none() && transition.step < Step::Switched {
+        let name = |handle| Some(&ring.by_handle(handle)?.node_id);
+        return transition.target.keys().find_map(|slot| {
+            let sets = ring.sets(*slot);
+            let (source, gainer) = (name(*sets.old.first()?)?, name(sets.gainers().next()?)?);
+            let has_keys = server(source).is_some() && *reports.stored_keys.get(source)? > 0;
+            has_keys.then(|| gainer.clone())
+        });
+    }
+    if transition.step != Step::Copying
+        || ring.paused.is_some()
+        || warm_up.limit_ms() == 0
+        || warm_up.hit_ratio_permille().is_some()
+        || cache::warm_up_left_ms(ring, transition, state.ring_time_ms) > 0
+    {
+        return None;
+    }
+    let mut copies = evidence::barrier(ring, transition).copies.into_iter();
+    copies.find_map(|(node, sources)| {
+        let report = server(&node)?;
+        let is_uncopied = |slot: &Slot| {
+            let progress = report.slots.get(&(transition.session(), *slot));
+            progress.is_none_or(|progress| progress.copied.is_none())
+        };
+        sources.values().flatten().any(is_uncopied).then_some(node)
+    })
+}
+
+/// Aborts the planned changes once an entry is unreadable, is too large, lacks memory or is not copied in time.
 pub(super) fn abort_unreadable(
     state: &State,
     ring: &RingState,
@@ -87,20 +152,24 @@ pub(super) fn abort_unreadable(
     now_ms: u64,
 ) -> Option<RingCommand> {
     let transition = ring.transition.as_ref()?;
-    if !applies(ring, reports) || !state.rules().counts_drops || transition.step > Step::Switched {
+    if !reports.recovers_cache || !state.rules().counts_drops || transition.step > Step::Switched {
         return None;
     }
-    let cannot_read = |node: &&NodeId| {
-        loss(ring, transition, reports, node).is_some_and(|loss| loss.dropped.unreadable > 0)
-    };
-    let node = ring.members.keys().find(cannot_read)?.clone();
     let change = *cache::aborted_if_unreadable(ring, transition).first()?;
+    let members = ring.members.keys().filter(|_| applies(ring, reports));
+    let dropping = members
+        .filter_map(|node| Some((node.clone(), drop_cause(ring, transition, reports, node)?)));
+    let slow = overdue(state, ring, transition, reports).map(|node| (node, Cause::Slow));
+    let (node, cause) = dropping
+        .chain(slow)
+        .find(|(_, cause)| *cause == Cause::Unreadable || state.rules().aborts_for_drops)?;
     // A rollback must not lose other entries for the sake of this one.
     let is_safe =
         transition.step < Step::Switched || check_abort(ring, change, reports, now_ms).is_ok();
     is_safe.then_some(RingCommand::AbortUnreadable {
         transition: transition.id,
         node,
+        cause: (cause != Cause::Unreadable).then_some(cause),
     })
 }
 

@@ -42,6 +42,7 @@ pub struct Node {
     /// Cache hits per 1,000 lookups in the running session.
     pub hits: Option<u16>,
     pub warm_up_loss: Option<annulus_membership::reports::WarmUpLoss>,
+    pub outlives_agent: bool,
     /// Set on a cache node that can be refilled.
     pub entries: Option<Entries>,
 }
@@ -75,6 +76,7 @@ impl Node {
             slow: false,
             hits: None,
             warm_up_loss: None,
+            outlives_agent: false,
             entries: None,
         }
     }
@@ -269,6 +271,7 @@ impl Node {
             }),
             hits: self.hits.map(|hits| (self.last_session, hits)),
             warm_up_loss: self.warm_up_loss,
+            store_outlives_agent: self.outlives_agent,
             loss: self.entries.as_ref().map(Entries::loss),
             gaps: self
                 .entries
