@@ -6,16 +6,26 @@ import os
 
 from harness.fleet import REDIS, RING
 from harness.gateway_case import GatewayCase
-from harness.gateway_move import Move, bootstrap, shared_step
+from harness.gateway_move import BALLAST, Move, bootstrap, shared_step
 from harness.processes import wait_until
 
 
 class FullServerTest(GatewayCase):
+    def test_a_target_that_fills_up_during_the_copy_aborts_the_change(self) -> None:
+        fleet = self.start_fleet()
+        bootstrap(fleet, servers=1)
+        move = Move(fleet, "join")
+        target = fleet.servers[move.node]
+        target.config_set("maxmemory", target.info()["used_memory"] + 100_000)
+        with self.assertRaisesRegex(RuntimeError, "aborted: .* n2 lacks the memory"):
+            fleet.run(f"change wait {RING} {move.id}")
+        self.assertEqual(fleet.servers["n1"].exists(*BALLAST), len(BALLAST))
+
     def test_dropped_keys_are_counted_and_stop_a_rollback(self) -> None:
         fleet = self.start_fleet()
         bootstrap(fleet, servers=1)
         client = self.connect(self.gateway())
-        move = Move(fleet, "join")
+        move = Move(fleet, "join", flags="--accept")
         source, target = fleet.servers["n1"], fleet.servers[move.node]
         names = (f"new:{index}" for index in itertools.count())
         moving = (key for key in names if shared_step(fleet, key))
@@ -63,7 +73,7 @@ class FullServerTest(GatewayCase):
             self.assertEqual(client.call("SET", key, value), "OK")
             self.assertTrue(source.get(key) == value)
 
-    def test_a_copy_that_evicts_warns_first_and_counts_every_lost_key(self) -> None:
+    def test_a_copy_that_evicts_needs_consent_and_counts_every_lost_key(self) -> None:
         fleet = self.start_fleet()
         fleet.run(f"ring set {RING} --soak 0s")
         fleet.bootstrap(fleet.add(REDIS, 1), {})
@@ -79,7 +89,10 @@ class FullServerTest(GatewayCase):
         target.config_set("maxmemory", "4mb")
         wait_until("the warning", lambda: warning in json.dumps(fleet.run(show)))
 
-        accepted = fleet.run(f"node replace {RING} n1 n2 --detach")
+        for line in f"plan commit {RING} {plan}", f"node replace {RING} n1 n2":
+            with self.assertRaisesRegex(RuntimeError, f"{warning}(?s:.*)--accept"):
+                fleet.run(line)
+        accepted = fleet.run(f"node replace {RING} n1 n2 --detach --accept")
         self.assertIn(warning, json.dumps(accepted["notes"]))
         change = f"{RING} {accepted['change_id']}"
         fleet.run(f"change wait {change}")

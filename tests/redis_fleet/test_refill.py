@@ -2,7 +2,9 @@
 
 import os
 import re
+import time
 
+import pytest
 from harness.fleet import REDIS, RING
 from harness.gateway_case import GatewayCase, frozen
 from harness.processes import wait_until
@@ -14,8 +16,9 @@ class RefillCase(GatewayCase):
     def setUp(self) -> None:
         self.nodes = self.start_fleet(slot_bits=4, rf=2).add(REDIS, 2)
 
-    def bootstrap(self) -> None:
-        self.fleet.bootstrap(self.nodes, {})
+    def bootstrap(self, flags: str = "") -> None:
+        self.fleet.run(f"ring bootstrap {RING} {' '.join(self.nodes)} {flags}")
+        self.fleet.wait_for_adoption()
         self.client = self.connect(self.gateway("--request-timeout 60s"))
         self.count = 0
         self.increment()
@@ -82,6 +85,23 @@ class RefillTest(RefillCase):
         self.assert_nothing_lost()
         self.assertNotIn("replica_cold", self.conditions())
 
+    @pytest.mark.long
+    def test_an_emptied_owner_refuses_writes_for_as_long_as_an_outage_lasts(
+        self,
+    ) -> None:
+        fleet, key = self.fleet, KEYS[0]
+        client = self.connect(self.gateway("--request-timeout 1s"))
+        with frozen(fleet.voters[1]):
+            fleet.restart_redis(self.owner(key))
+            # Longer than an election and the ring's down time together.
+            end = time.monotonic() + 18
+            while time.monotonic() < end:
+                self.assert_error(client.call("INCR", key), "UNAVAILABLE |UNKNOWN ")
+            self.assertEqual(client.call("GET", key), "1")
+        self.increment()
+        self.wait_for_refill()
+        self.assert_nothing_lost()
+
     def test_an_unnoticed_restart_allows_no_other_and_a_loss_is_reported(self) -> None:
         with frozen(self.fleet.agents["n1"]):
             self.fleet.restart_redis("n1")
@@ -111,7 +131,7 @@ class GapTest(RefillCase):
         keys = [f"old:{index}" for index in range(100)]
         for server in self.fleet.servers.values():
             server.mset(dict.fromkeys(keys, "v"))
-        self.bootstrap()
+        self.bootstrap("--accept")
         self.wait_for_copies(keys)
         self.restart_in_turn()
         self.assertEqual(self.client.call("EXISTS", *keys), len(keys))

@@ -126,8 +126,9 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
         "NodesAbsent" => "`annulus ring recover RING` lists them and shows how to use --absent",
         "SingleReplica" => "raise the level with `annulus cluster upgrade finalize`",
         "NotDurable" if is(cause::REPARTITION) => {
-            "a cache ring keeps its seed, and changes its hash without a plan: \
-             `annulus ring convert RING --hash HASH`"
+            "a cache ring keeps its seed, and a new hash empties it: \
+             `annulus ring convert RING --hash HASH --accept`. To keep a Redis cache's entries, \
+             see `annulus redis import --help`"
         }
         "NotDurable" => "create the cache ring without the setting, or see --exclusive",
         "NotACache" => "create the ring with --kind cache, or omit the setting",
@@ -137,7 +138,12 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
             "to proceed anyway, retry with --accept"
         }
         "ForeignKeys" => "empty the store or use another; to delete the keys, retry with --accept",
-        "KeysUnknown" => "start the node and its store; to join it unchecked, retry with --accept",
+        "KeysUnknown" => "start the node and its store; to add it unchecked, retry with --accept",
+        "NotEnoughMemory" => "to drop or evict those keys, retry with --accept",
+        "EmptiesCache" => {
+            "to keep a Redis cache's entries, import them into a new ring, as `annulus redis import --help` \
+             describes; to delete them, retry with --accept"
+        }
         "EndpointTaken" => "restart the node with a different --advertise",
         "NotRegistered" => {
             "start the node first; `annulus node list RING` lists \

@@ -84,7 +84,7 @@ pub struct ApplyArgs {
     pub allow_drain: Vec<NodeId>,
     /// Allow a lower rf, unsafe quorums, too few initial nodes or zones, a node that holds every slot, or a
     /// join that deletes existing keys.
-    /// On a cache ring, also drop keys that their new server cannot read
+    /// On a cache ring, also go on if keys are dropped or evicted, as on a full server
     #[arg(long)]
     pub accept: bool,
     /// Create a missing ring even if another ring has a similar name or a node of the same name

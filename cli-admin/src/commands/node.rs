@@ -160,7 +160,7 @@ pub struct JoinArgs {
     #[arg(long)]
     pub weight: Option<u32>,
     /// Allow the node to get a replica of every slot, or to delete keys that its store already holds.
-    /// On a cache ring, also drop keys that their new server cannot read
+    /// On a cache ring, also go on if keys are dropped or evicted, as on a full server
     #[arg(long)]
     pub accept: bool,
     /// Whether to wait, and the expected layout epoch.
@@ -184,7 +184,7 @@ pub struct DrainArgs {
     /// Spread the change over N transitions
     #[arg(long = "in", value_name = "N", value_parser = value_parser!(u32).range(2..=100))]
     pub steps: Option<u32>,
-    /// Cache rings: drop keys that their new server cannot read, instead of aborting
+    /// Cache rings: go on even if keys are dropped or evicted, as on a full server
     #[arg(long)]
     pub accept: bool,
     /// Whether to wait, and the expected layout epoch.
@@ -205,7 +205,7 @@ pub struct ReplaceArgs {
     #[arg(long)]
     pub dead: bool,
     /// Allow the replacement to delete keys that its store already holds.
-    /// On a cache ring, also drop keys that their new server cannot read
+    /// On a cache ring, also go on if keys are dropped or evicted, as on a full server
     #[arg(long)]
     pub accept: bool,
     /// Confirmations for the forced removal.
@@ -249,7 +249,7 @@ pub struct WeightArgs {
     /// Spread the change over N transitions
     #[arg(long = "ramp", value_name = "N", value_parser = value_parser!(u32).range(2..=100))]
     pub steps: Option<u32>,
-    /// Cache rings: drop keys that their new server cannot read, instead of aborting
+    /// Cache rings: go on even if keys are dropped or evicted, as on a full server
     #[arg(long)]
     pub accept: bool,
     /// Whether to wait, and the expected layout epoch.
@@ -267,7 +267,7 @@ pub struct ZoneArgs {
     /// New zone; the agent's configuration may name the old or the new one
     pub zone: Zone,
     /// Allow the node to get a replica of every slot, as the only node in a zone may.
-    /// On a cache ring, also drop keys that their new server cannot read
+    /// On a cache ring, also go on if keys are dropped or evicted, as on a full server
     #[arg(long)]
     pub accept: bool,
     /// Whether to wait, and the expected layout epoch.

@@ -111,7 +111,7 @@ pub enum PlanCommand {
         #[arg(long)]
         ignore_space: bool,
         /// Allow new members to delete keys that their stores already hold.
-        /// On a cache ring, also drop keys that their new server cannot read
+        /// On a cache ring, also go on if keys are dropped or evicted, as on a full server
         #[arg(long)]
         accept: bool,
     },

@@ -57,7 +57,8 @@ pub enum RingCommand {
         ring: RingName,
         /// Initial members [default: all nodes joined so far]
         nodes: Vec<NodeId>,
-        /// Allow fewer nodes or zones than the replication factor
+        /// Allow fewer nodes or zones than the replication factor. On a cache ring, also allow servers that
+        /// already hold keys, which lose those outside their slots
         #[arg(long)]
         accept: bool,
         /// External rings: import this assignment, as CSV of slots and nodes or from `ring dump`; nothing moves

@@ -22,7 +22,7 @@ pub enum ZoneCommand {
         /// Zone name
         zone: Zone,
         /// Allow replicas to span fewer zones.
-        /// On a cache ring, also drop keys that their new server cannot read
+        /// On a cache ring, also go on if keys are dropped or evicted, as on a full server
         #[arg(long)]
         accept: bool,
         /// Whether to wait, and the expected layout epoch.

@@ -164,7 +164,7 @@ pub async fn request(admin: &AdminClient, ring: &RingName, node: &NodeId) -> Res
         Err(AdminError::Refused { name, .. }) if name == "AlreadyMember" => Ok(None),
         // The usual advice is to retry with --accept, which a daemon does not have.
         Err(AdminError::Refused { name, message })
-            if name == "CarriesAll" || name == "ForeignKeys" =>
+            if ["CarriesAll", "ForeignKeys", "NotEnoughMemory"].contains(&name.as_str()) =>
         {
             let next = format!("to proceed anyway, run `annulus node join {ring} {node} --accept`");
             Err(Failure::rejected(&name, &message, &next))

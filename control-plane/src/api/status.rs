@@ -202,6 +202,12 @@ pub(crate) enum ApiError {
     /// A change or a repartition would not fit on a node's disk.
     #[error("{0}")]
     NotEnoughSpace(String),
+    /// A change would copy more keys to a cache node than its memory holds.
+    #[error("{0}")]
+    NotEnoughMemory(String),
+    /// A new hash would delete every entry of a cache.
+    #[error("a new hash deletes every entry of the cache {ring}")]
+    EmptiesCache { ring: RingName },
     /// A new member's store would delete keys that the ring did not write.
     #[error("{0}")]
     ForeignKeys(String),
@@ -297,6 +303,8 @@ impl ApiError {
             | Self::TasksUnsupported(_)
             | Self::TaskFailed { .. }
             | Self::NotEnoughSpace(_)
+            | Self::NotEnoughMemory(_)
+            | Self::EmptiesCache { .. }
             | Self::ForeignKeys(_)
             | Self::KeysUnknown(_)
             | Self::ReplicasRunning { .. }
@@ -362,6 +370,8 @@ impl ApiError {
             Self::TasksUnsupported(_) => "TasksUnsupported",
             Self::TaskFailed { .. } => "TaskFailed",
             Self::NotEnoughSpace(_) => "NotEnoughSpace",
+            Self::NotEnoughMemory(_) => "NotEnoughMemory",
+            Self::EmptiesCache { .. } => "EmptiesCache",
             Self::ForeignKeys(_) => "ForeignKeys",
             Self::KeysUnknown(_) => "KeysUnknown",
             Self::ReplicasRunning { .. } => "ReplicasRunning",

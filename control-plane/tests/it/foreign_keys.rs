@@ -1,4 +1,4 @@
-//! Adding a node to a cache ring when its store already holds keys.
+//! Requests that would delete a cache's keys, such as those that a new member's store already holds.
 
 use annulus_proto::v1::{self, planned_change::Change};
 use annulus_test_doubles::servers::*;
@@ -8,6 +8,13 @@ fn load(keys: u64, foreign_keys: u64) -> v1::Load {
         keys: Some(keys),
         bytes: Some(keys * 10),
         foreign_keys,
+        ..Default::default()
+    }
+}
+
+fn uncounted() -> v1::Load {
+    v1::Load {
+        foreign_keys_unknown: true,
         ..Default::default()
     }
 }
@@ -28,6 +35,10 @@ async fn create_cache(cluster: &Cluster) {
     let request = v1::CreateRingRequest {
         kind: "cache".to_owned(),
         rf: 1,
+        warm_up: Some(v1::WarmUp {
+            limit_ms: 60_000,
+            hit_ratio_permille: 0,
+        }),
         accept: true,
         ..create("r")
     };
@@ -106,21 +117,86 @@ async fn every_server_refuses_to_add_a_node_with_foreign_keys_unless_that_is_acc
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_join_needs_the_count_of_foreign_keys_and_a_bootstrap_reports_them() {
+async fn several_initial_members_need_consent_unless_they_are_known_to_hold_no_keys() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    cluster.init().await;
+    create_cache(&cluster).await;
+    let mut admin = cluster.admin(1);
+    let a = start(&cluster, "a", uncounted()).await;
+    let _b = start(&cluster, "b", load(0, 0)).await;
+    let mut hurried = tonic::Request::new(found(&["a", "b"]));
+    hurried.set_timeout(std::time::Duration::from_secs(1));
+    let refused = within("bootstrap", admin.found_ring(hurried)).await;
+    assert_eq!(cause(&refused.unwrap_err()).0, "KeysUnknown");
+
+    a.report_load(load(5, 5));
+    let refused = within("bootstrap", admin.found_ring(found(&["a", "b"]))).await;
+    assert_eq!(cause(&refused.unwrap_err()).0, "ForeignKeys");
+    let accepted = v1::FoundRingRequest {
+        accept: true,
+        ..found(&["a", "b"])
+    };
+    let founded = within("bootstrap", admin.found_ring(accepted)).await;
+    assert!(founded.unwrap().get_ref().notes.concat().contains("5 on a"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_hash_for_a_cache_needs_consent() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    cluster.init().await;
+    create_cache(&cluster).await;
+    let mut admin = cluster.admin(1);
+    let _a = start(&cluster, "a", load(5, 0)).await;
+    let founded = within("bootstrap", admin.found_ring(found(&["a"]))).await;
+    founded.unwrap();
+    let convert = |accept| v1::ConvertRequest {
+        request_id: fresh_id(),
+        ring: "r".to_owned(),
+        hash: Some("md5-64".to_owned()),
+        accept,
+        ..Default::default()
+    };
+    let refused = within("convert", admin.convert_ring(convert(false))).await;
+    assert_eq!(cause(&refused.unwrap_err()).0, "EmptiesCache");
+    let accepted = within("convert", admin.convert_ring(convert(true))).await;
+    accepted.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_whose_target_lacks_memory_needs_consent() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    cluster.init().await;
+    create_cache(&cluster).await;
+    let mut admin = cluster.admin(1);
+    let _a = start(&cluster, "a", load(10_000, 0)).await;
+    let small = v1::Load {
+        memory_room_bytes: Some(100),
+        ..load(0, 0)
+    };
+    let _b = start(&cluster, "b", small).await;
+    let founded = within("bootstrap", admin.found_ring(found(&["a"]))).await;
+    founded.unwrap();
+    let refused = within("join", admin.join_node(join("b"))).await;
+    assert_eq!(cause(&refused.unwrap_err()).0, "NotEnoughMemory");
+    let accepted = v1::JoinNodeRequest {
+        accept: true,
+        ..join("b")
+    };
+    let joined = within("join", admin.join_node(accepted)).await.unwrap();
+    assert!(joined.get_ref().notes.concat().contains("b has 100 B"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_initial_member_keeps_its_keys_and_a_join_needs_their_count() {
     let cluster = Cluster::start(1, |_| {}).await;
     cluster.init().await;
     create_cache(&cluster).await;
     let mut admin = cluster.admin(1);
     let _a = start(&cluster, "a", load(5, 5)).await;
-    let _b = start(&cluster, "b", load(0, 0)).await;
-    let founded = within("bootstrap", admin.found_ring(found(&["a", "b"]))).await;
-    assert!(founded.unwrap().get_ref().notes.concat().contains("5 on a"));
+    let founded = within("bootstrap", admin.found_ring(found(&["a"]))).await;
+    assert!(!founded.unwrap().get_ref().notes.concat().contains("5 on a"));
 
-    let uncounted = v1::Load {
-        foreign_keys_unknown: true,
-        ..Default::default()
-    };
-    let c = start(&cluster, "c", uncounted).await;
+    let c = start(&cluster, "c", uncounted()).await;
     let mut hurried = tonic::Request::new(join("c"));
     hurried.set_timeout(std::time::Duration::from_secs(2));
     let refused = within("join", admin.join_node(hurried)).await;

@@ -195,6 +195,7 @@ fn convert(world: &mut World<'_>, scenario: Scenario) -> Result<(), String> {
             let request = annulus_proto::v1::ConvertRequest {
                 ring,
                 hash: Some(HashName::SipHash24.to_string()),
+                accept: true,
                 ..Default::default()
             };
             admin.convert_ring(request).await.map(drop)

@@ -565,9 +565,12 @@ fn compare_members(
             None => newcomer(member, members, ring)?,
         };
         let joins = existing.is_none() && founded;
+        // A single initial member keeps all of its keys.
+        if joins || (!founded && members.len() > 1) {
+            difference.risks.extend(ring.deletion(&node));
+        }
         if joins {
             difference.add(Action::Join, &node);
-            difference.risks.extend(ring.deletion(&node));
             moves.adding.push(Change::Join(v1::PlannedJoin {
                 node: node.clone(),
                 ..v1::PlannedJoin::default()

@@ -1,6 +1,6 @@
 //! `annulus ring convert`.
 
-use annulus_client::{AdminClient, admin::Read};
+use annulus_client::AdminClient;
 use annulus_proto::v1;
 use annulus_ring::{RingName, Strategy};
 use clap::{ArgGroup, Args};
@@ -13,11 +13,8 @@ use crate::{
         Global,
         values::{parse_nonzero_rate, token_count},
     },
-    output::{progress, render},
+    output::progress,
 };
-
-const IMPORT_NOTE: &str = "to change a Redis cache's hash, seed or hash tags and keep its entries, \
-                           import them into a new ring; see `annulus redis import --help`";
 
 /// `annulus ring convert`.
 #[derive(Clone, Debug, Args)]
@@ -29,7 +26,7 @@ pub struct ConvertArgs {
     /// Split every slot in two; with the slots layout, no data moves
     #[arg(long, group = "what", conflicts_with = "expect_layout")]
     pub double: bool,
-    /// New hash function. A cache starts cold; `annulus redis import` into a new ring keeps a Redis cache warm
+    /// New hash function. It empties a cache, which needs --accept; `annulus redis import` keeps a Redis cache's entries
     #[arg(long, groups = ["what", "keys"], conflicts_with = "expect_layout")]
     pub hash: Option<String>,
     /// New hash seed (durable rings only)
@@ -55,7 +52,7 @@ pub struct ConvertArgs {
     /// copies pause at its reserve
     #[arg(long, conflicts_with_all = ["keys", "abort"])]
     pub ignore_space: bool,
-    /// Cache rings: drop keys that their new server cannot read, instead of aborting
+    /// Cache rings: let --hash delete every entry, or a new layout drop keys that it cannot copy
     #[arg(long)]
     pub accept: bool,
     /// Whether to wait, and the expected layout epoch.
@@ -64,15 +61,6 @@ pub struct ConvertArgs {
 }
 
 pub(super) async fn run(global: &Global, admin: &AdminClient, args: ConvertArgs) -> Result {
-    if args.hash.is_some() || args.seed.is_some() {
-        let status = admin.ring(&args.ring, Read::Linearizable).await?;
-        if annulus_control_plane::health::mode(&status)
-            .capabilities()
-            .may_drop_entries
-        {
-            render::print_notes(&[IMPORT_NOTE.to_owned()]);
-        }
-    }
     if args.dry_run {
         return repartition::plan(global, admin, args).await;
     }

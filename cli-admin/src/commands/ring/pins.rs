@@ -30,7 +30,7 @@ pub struct PinArgs {
     /// Also make the node the owner of the slots
     #[arg(long)]
     pub owner: bool,
-    /// Cache rings: drop keys that their new server cannot read, instead of aborting
+    /// Cache rings: go on even if keys are dropped or evicted, as on a full server
     #[arg(long)]
     pub accept: bool,
     /// Whether to wait, and the expected layout epoch.
@@ -48,7 +48,7 @@ pub struct UnpinArgs {
     /// Slots to unpin, such as 3,5-7 [default: all slots pinned to the node]
     #[arg(long, value_name = "SLOT,..", value_parser = slots::parse)]
     pub slots: Option<Spans>,
-    /// Cache rings: drop keys that their new server cannot read, instead of aborting
+    /// Cache rings: go on even if keys are dropped or evicted, as on a full server
     #[arg(long)]
     pub accept: bool,
     /// Whether to wait, and the expected layout epoch.

@@ -31,7 +31,7 @@ pub struct ReplicationArgs {
     #[arg(long, value_parser = value_parser!(u8).range(1..=7))]
     pub r: Option<u8>,
     /// Allow quorums that risk lost writes or split brain.
-    /// On a cache ring, also drop keys that their new server cannot read
+    /// On a cache ring, also go on if keys are dropped or evicted, as on a full server
     #[arg(long)]
     pub accept: bool,
     /// Whether to wait, and the expected layout epoch.

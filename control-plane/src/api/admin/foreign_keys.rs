@@ -23,9 +23,10 @@ const COMMIT_RESERVE: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The most nodes that a message names.
 const NAMED_NODES: usize = 3;
-const OUTDATED_VALUES: &str = "if a proxy such as twemproxy placed these keys, most reads will miss, \
-    and some can return outdated values that an earlier resize left behind. To take over such a pool, \
-    bootstrap a ring on empty servers and import the keys; see `annulus redis import --help`";
+const UNSERVED: &str = "an initial member serves only those in the slots that it owns, and deletes the \
+    others when it receives their slots. If a proxy such as twemproxy placed them, some reads can also return \
+    outdated values. To keep the keys of one server, bootstrap the ring on it alone, and join the others. \
+    For a pool, bootstrap it on empty servers, and see `annulus redis import --help`";
 
 /// Fails if `command` adds a node that holds foreign keys, or may hold some and has not reported yet.
 pub(super) async fn check(
@@ -57,8 +58,24 @@ pub(super) async fn check(
         ring.map(|ring| newcomers(ring, command))
             .unwrap_or_default()
     });
+    let found = count(admin, call, name, &nodes, || is_valid(admin, name, command)).await?;
+    match found.is_empty() {
+        true => Ok(()),
+        false => Err(refusal(&found)),
+    }
+}
+
+/// Those of `nodes` that hold foreign keys, with their counts. Each node comes with whether it publishes a service
+/// address. Fails if one has not reported in time, and finds nothing unless the request `is_valid`.
+async fn count<'a>(
+    admin: &Admin,
+    call: &Call,
+    name: &RingName,
+    nodes: &'a [(NodeId, bool)],
+    is_valid: impl Fn() -> bool,
+) -> Result<Vec<(&'a NodeId, u64)>, ApiError> {
     if nodes.is_empty() {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let time = call.work_timeout();
     let deadline = Instant::now() + MAX_WAIT.min(time - COMMIT_RESERVE.min(time / 2));
@@ -67,7 +84,7 @@ pub(super) async fn check(
     loop {
         let status = leader_status(admin, call, name).await?;
         let (mut found, mut unknown) = (Vec::new(), Vec::new());
-        for (node, has_service) in &nodes {
+        for (node, has_service) in nodes {
             let is_own = |status: &v1::NodeStatus| status.node_id == node.as_str();
             let is_connected = status
                 .nodes
@@ -84,19 +101,19 @@ pub(super) async fn check(
             }
         }
         if found.is_empty() && unknown.is_empty() {
-            return Ok(());
+            return Ok(found);
         }
         // The proposal gives the better response to a request that is invalid.
-        if !is_validated && !is_valid(admin, name, command) {
-            return Ok(());
+        if !is_validated && !is_valid() {
+            return Ok(Vec::new());
         }
         is_validated = true;
         if !found.is_empty() {
-            return Err(refusal(&found));
+            return Ok(found);
         }
         if Instant::now() >= deadline {
             return Err(ApiError::KeysUnknown(format!(
-                "cannot tell whether {} already holds keys, which joining may delete: its agent is not \
+                "cannot tell whether {} already holds keys, which the ring may delete: its agent is not \
                  connected or cannot reach its store",
                 first_few(unknown)
             )));
@@ -123,10 +140,12 @@ pub(super) fn needs_mark(admin: &Admin, name: &RingName, command: &RingCommand) 
     })
 }
 
-/// Returns the notes for a bootstrap, which keeps the keys in the slots that each node owns. Fails if the
-/// join of another node, which starts right afterward, would delete keys. Call it on the leader.
-pub(super) fn check_bootstrap(
+/// Returns the notes for a bootstrap, which keeps the keys in the slots that each node owns. Without `accept`, fails
+/// if one of several initial members may hold keys, or if the join of another node, which starts right afterward,
+/// would delete some. Call it on the leader.
+pub(super) async fn check_bootstrap(
     admin: &Admin,
+    call: &Call,
     name: &RingName,
     ring: &RingState,
     founders: &[Founder],
@@ -134,6 +153,16 @@ pub(super) fn check_bootstrap(
 ) -> Result<Vec<String>, ApiError> {
     if !ring.capabilities().checks_foreign_keys {
         return Ok(Vec::new());
+    }
+    let unserved = |found: &[(&NodeId, u64)]| format!("{}; {UNSERVED}", holdings(found));
+    // A single member owns every slot, and so keeps all of its keys.
+    let splits_keys = founders.len() > 1;
+    if splits_keys && !accept {
+        let nodes = with_services(ring, founders.iter().map(|founder| &founder.node));
+        let found = count(admin, call, name, &nodes, || true).await?;
+        if !found.is_empty() {
+            return Err(ApiError::ForeignKeys(unserved(&found)));
+        }
     }
     let is_queued = |node: &NodeId| {
         ring.changes.values().any(|record| {
@@ -152,17 +181,8 @@ pub(super) fn check_bootstrap(
     if !accept && !joining.is_empty() {
         return Err(refusal(&joining));
     }
-    if initial.is_empty() || founders.len() == 1 {
-        return Ok(Vec::new());
-    }
-    Ok(vec![
-        format!(
-            "{}; a node keeps those in the slots that it owns now. The others are not served, and are \
-         deleted as soon as it holds a replica of their slot",
-            holdings(&initial)
-        ),
-        OUTDATED_VALUES.to_owned(),
-    ])
+    let note = (splits_keys && !initial.is_empty()).then(|| unserved(&initial));
+    Ok(note.into_iter().collect())
 }
 
 /// The registered nodes that `command` adds, each with whether it publishes a service address.
@@ -175,7 +195,14 @@ fn newcomers(ring: &RingState, command: &RingCommand) -> Vec<(NodeId, bool)> {
         },
         _ => &[],
     };
-    let nodes = changes.iter().filter_map(Change::joiner);
+    with_services(ring, changes.iter().filter_map(Change::joiner))
+}
+
+/// Those of `nodes` that are registered, each with whether it publishes a service address.
+fn with_services<'a>(
+    ring: &RingState,
+    nodes: impl Iterator<Item = &'a NodeId>,
+) -> Vec<(NodeId, bool)> {
     nodes
         .filter_map(|node| Some((node.clone(), ring.registered(node)?.service.is_some())))
         .collect()

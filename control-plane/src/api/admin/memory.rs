@@ -1,16 +1,44 @@
-//! Warns of a change that copies more keys to a cache node than its memory holds.
-//!
-//! Unlike a lack of disk space, this refuses nothing: many caches are always full.
+//! Refuses a change that copies more keys to a cache node than its memory holds, unless that is accepted.
 
 use annulus_membership::{
-    RingCommand, RingState,
+    RequestId, RingCommand, RingState,
     plan::space::{Disk, Disks, fills_memory},
 };
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
 
-use super::{Admin, foreign_keys::leader_status, space::ASK_TIMEOUT};
-use crate::api::{forwarding::Call, run_blocking};
+use super::{
+    Admin,
+    foreign_keys::leader_status,
+    space::{ASK_TIMEOUT, is_new_and_valid},
+};
+use crate::api::{forwarding::Call, run_blocking, status::ApiError};
+
+/// Returns the [`warnings`] for a command that may go ahead despite them, and otherwise fails with the first.
+pub(super) async fn check(
+    admin: &Admin,
+    call: &Call,
+    request_id: RequestId,
+    name: &RingName,
+    command: &RingCommand,
+    accept: bool,
+) -> Result<Option<Vec<String>>, ApiError> {
+    let warnings = warnings(admin, call, name, command).await;
+    // The slots of a dead member lack a replica until it is removed.
+    let is_removal =
+        matches!(command, RingCommand::Change { change, .. } if change.forced_removal().is_some());
+    if let Some([worst, others @ ..]) = warnings.as_deref().filter(|_| !accept && !is_removal) {
+        // A follower may lack the answer to an earlier try.
+        call.linearize(&admin.context).await?;
+        if is_new_and_valid(admin, request_id, name, command) {
+            return Err(ApiError::NotEnoughMemory(match others.len() {
+                0 => worst.clone(),
+                more => format!("{worst}; {more} more node(s) lack memory"),
+            }));
+        }
+    }
+    Ok(warnings)
+}
 
 /// The warnings for `command`, which must not have been proposed yet. `None` if the check does not apply, or if
 /// the leader does not respond.

@@ -117,6 +117,13 @@ pub(super) async fn convert(
         if new_seed || (new_hash && copies) {
             return super::repartition::start(admin, call, request_id, name, hash, request).await;
         }
+        if new_hash
+            && config.capabilities().may_drop_entries
+            && !request.accept
+            && super::space::is_new_and_valid(admin, request_id, &name, &command)
+        {
+            return Err(ApiError::EmptiesCache { ring: name });
+        }
     }
     if !request.ignore_space {
         super::space::check(admin, call, request_id, &name, &command).await?;
@@ -269,11 +276,13 @@ pub(super) async fn bootstrap(
     };
     let notes = foreign_keys::check_bootstrap(
         admin,
+        call,
         &ring,
         &state.rings[&ring],
         &founders,
         request.accept,
-    )?;
+    )
+    .await?;
     let name = ring.clone();
     let command =
         run_blocking(move || bootstrap_command(&state.rings[&name], founders, request.accept))

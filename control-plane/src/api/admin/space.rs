@@ -55,9 +55,19 @@ pub(super) async fn check(
     let (planned, is_external) = (command.clone(), ring.capabilities().has_movers);
     let shortages =
         run_blocking(move || disks.lacks(disks.incoming(ring, &planned, &slot_bytes))).await?;
-    if shortages.is_empty() {
-        return Ok(());
+    if !shortages.is_empty() && is_new_and_valid(admin, request_id, name, command) {
+        return Err(refusal(&shortages, command, is_external));
     }
+    Ok(())
+}
+
+/// Whether a proposal of `command` would take effect now. Otherwise it gives a better response than a check can.
+pub(super) fn is_new_and_valid(
+    admin: &Admin,
+    request_id: RequestId,
+    name: &RingName,
+    command: &RingCommand,
+) -> bool {
     let request = Request {
         request_id: None,
         command: Command::Ring {
@@ -65,13 +75,9 @@ pub(super) async fn check(
             command: command.clone(),
         },
     };
-    // The proposal gives the better response to a request that is invalid, or was answered meanwhile.
-    let is_new_and_valid = context
-        .read_state(|state| state.answer(request_id).is_none() && state.check(&request).is_ok());
-    if is_new_and_valid {
-        return Err(refusal(&shortages, command, is_external));
-    }
-    Ok(())
+    admin
+        .context
+        .read_state(|state| state.answer(request_id).is_none() && state.check(&request).is_ok())
 }
 
 /// A sentence for each of the first shortages, and one for the rest.

@@ -447,6 +447,10 @@ impl CacheStore for RedisStore {
     }
 
     fn foreign_keys(&self) -> Result<u64, StoreError> {
+        // This needs no view, so the agent's handshake already has the count, and a bootstrap need not wait for it.
+        if self.inner.server.usage().map_err(failed)?.keys == Some(0) {
+            return Ok(0);
+        }
         // While any of these holds, the keys may be left from this node's membership or aborted join.
         let (_fence, server) = (lock(&self.inner.fence), &self.inner.server);
         let view = self

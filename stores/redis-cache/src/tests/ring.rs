@@ -307,6 +307,7 @@ async fn entries_follow_the_ring_through_a_join_and_a_drain() {
         ring: RING.to_owned(),
         hash: hash.map(str::to_owned),
         double,
+        accept: hash.is_some(),
         ..v1::ConvertRequest::default()
     };
     let accepted = fleet.admin.convert_ring(convert(true, None)).await.unwrap();
@@ -359,7 +360,14 @@ async fn status_names_what_blocks_a_join_and_what_it_skipped() {
 
     three.run("ACL SETUSER default -restore");
     three.run("CONFIG SET maxmemory 8mb proto-max-bulk-len 1mb");
-    fleet.join("n3", three).await;
+    fleet.node("n3", three).await;
+    let join = v1::JoinNodeRequest {
+        ring: RING.to_owned(),
+        node: "n3".to_owned(),
+        accept: true,
+        ..v1::JoinNodeRequest::default()
+    };
+    fleet.admin.join_node(join).await.unwrap();
     super::wait_for("the transition", || {
         client.current().unwrap().snapshot().transition.is_some()
     });

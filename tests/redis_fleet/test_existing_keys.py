@@ -1,0 +1,41 @@
+"""Servers that hold keys before their ring is bootstrapped."""
+
+import tempfile
+import unittest
+from pathlib import Path
+
+from harness.fleet import REDIS, RING, running_fleet
+from harness.processes import wait_until
+
+
+class ExistingKeysTest(unittest.TestCase):
+    def test_every_bootstrap_of_several_such_servers_needs_consent(self) -> None:
+        with running_fleet(slot_bits=4) as fleet, tempfile.TemporaryDirectory() as home:
+            fleet.add(REDIS, 2)
+            for server in fleet.servers.values():
+                server.mset({f"key:{index}": "v" for index in range(200)})
+            wait_until(
+                "the counts",
+                lambda: str(fleet.run(f"ring show {RING}")).count("'keys': '200'") == 2,
+            )
+            file = Path(home, "ring.toml")
+            members = "members = [{ node = 'n1' }, { node = 'n2' }]"
+            file.write_text(f"ring = '{RING}'\n{members}\n")
+            create = (
+                f"ring create {RING} --kind cache --slot-bits 4 --rf 1 --warm-up 10m"
+            )
+            for node in fleet.servers:
+                fleet.run(f"node join {RING} {node}")
+            for line in (
+                f"ring bootstrap {RING} n1 n2",
+                f"ring bootstrap {RING}",
+                f"{create} --bootstrap-with n1,n2 --if-needed",
+                f"apply -f {file}",
+            ):
+                with self.assertRaisesRegex(RuntimeError, "not write(?s:.*)--accept"):
+                    fleet.run(line)
+            self.assertEqual(
+                [one.dbsize() for one in fleet.servers.values()], [200] * 2
+            )
+            fleet.run(f"apply -f {file} --accept")
+            self.assertTrue(fleet.run(f"ring show {RING}")["founded"])
