@@ -24,8 +24,7 @@ class ExistingKeysTest(unittest.TestCase):
             create = (
                 f"ring create {RING} --kind cache --slot-bits 4 --rf 1 --warm-up 10m"
             )
-            for node in fleet.servers:
-                fleet.run(f"node join {RING} {node}")
+            fleet.run(f"node join {RING} n1 n2")
             for line in (
                 f"ring bootstrap {RING} n1 n2",
                 f"ring bootstrap {RING}",

@@ -240,18 +240,20 @@ fn a_gap_outlasts_its_agent_and_asks_for_one_refill() {
 fn an_emptied_owner_whose_clock_was_set_back_leaves_no_stale_value() {
     let ring = Ring::new(&[A, B]);
     let mut owner = Replica::bootstrap(&ring);
-    let write = |owner: &Replica| {
-        let version = owner.node.write(&ring, "k", "v", "first").unwrap();
+    let write = |owner: &Replica, ring: &Ring| {
+        let version = owner.node.write(ring, "k", "v", "first").unwrap();
         version.parse::<u64>().unwrap()
     };
-    let before = Vec::from_iter((0..20).map(|_| write(&owner)));
-    let loss = owner.restart_server();
-    owner.adopt(&ring, loss);
+    let before = Vec::from_iter((0..20).map(|_| write(&owner, &ring)));
+    owner.restart_server();
+    // Without a live peer, it serves before the leader has recorded its loss.
+    let alone = ring.with_availability(B, Down);
+    owner.adopt(&alone, 0);
 
     let ring = Ring::new(&[B, A]);
     let replica = Replica::bootstrap(&ring);
     for old in before {
-        let after = write(&owner);
+        let after = write(&owner, &alone);
         let set_back = after - (after - old + 1_000) / 1_000 * 1_000 - 1_000;
         let send = |value, version: u64| {
             replica
