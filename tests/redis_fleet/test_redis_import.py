@@ -38,7 +38,9 @@ class WholeImportTest(unittest.TestCase):
                 "the key to be reported",
                 lambda: "'keys': '1'" in str(fleet.run(f"ring show {RING}")),
             )
-            notes = fleet.run(f"ring bootstrap {RING} n1 n2")["notes"]
+            with self.assertRaisesRegex(RuntimeError, "1 on n1.*annulus redis import"):
+                fleet.run(f"ring bootstrap {RING} n1 n2")
+            notes = fleet.run(f"ring bootstrap {RING} n1 n2 --accept")["notes"]
             self.assertRegex(str(notes), "outdated.*annulus redis import")
             fleet.wait_for_adoption()
             for flags in ("--seed 7", "--hash siphash-2-4"):
@@ -48,6 +50,7 @@ class WholeImportTest(unittest.TestCase):
                     command, capture_output=True, check=False, timeout=TIMEOUT
                 )
                 self.assertIn(b"annulus redis import", result.stderr)
+                self.assertEqual(result.returncode, 3)
 
 
 class ImportTest(TlsCase):

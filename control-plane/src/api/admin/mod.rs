@@ -121,18 +121,16 @@ impl Admin {
         self.context.view(name).ok_or_else(|| unknown_ring(name))
     }
 
-    /// Whether an unreadable key can abort a change of `ring`.
+    /// Whether a key that cannot be copied can abort a change of `ring`.
     fn checks_formats(&self, ring: &RingName) -> bool {
         self.context.read_state(|state| {
             let config = state.rings.get(ring).map(|ring| &ring.config);
             Feature::FormatChecks.is_in(state.feature_level)
-                && config.is_some_and(|config| {
-                    !config.warm_up.is_none() && config.capabilities().may_drop_entries
-                })
+                && config.is_some_and(|config| config.capabilities().may_drop_entries)
         })
     }
 
-    /// With `accept`, the changes that `command` requests may drop unreadable keys.
+    /// With `accept`, the changes that `command` requests may drop or evict the keys that they cannot copy.
     async fn propose_change(
         &self,
         call: &Call,
@@ -156,7 +154,8 @@ impl Admin {
         if !Feature::LoggedRecovery.is_in(self.context.node.shared().level()) {
             check_not_recovering(&self.context, &ring)?;
         }
-        let warnings = Box::pin(memory::warnings(self, call, &ring, &command)).await;
+        let memory = memory::check(self, call, request_id, &ring, &command, accept);
+        let warnings = Box::pin(memory).await?;
         let unchecked = Box::pin(space::unchecked(self, call, &ring, &command)).await;
         let skipped = Box::pin(skipped::findings(self, call, &ring, &command)).await;
         let consequences = skipped::consequences(self, &ring, &command);

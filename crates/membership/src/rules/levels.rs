@@ -152,6 +152,8 @@ pub(crate) struct Rules {
     /// Whether the leader proposes [`RingCommand::AbortUnreadable`], and records a cache's dropped entries by
     /// reason and after the switch.
     pub(crate) counts_drops: bool,
+    /// Whether the leader also aborts a cache's change for an entry that is too large, lacks memory or is not copied in time.
+    pub(crate) aborts_for_drops: bool,
     /// Whether a recovery may tell a plain cache's nodes that their entries are still valid.
     pub(crate) keeps_recovered_entries: bool,
     /// Whether a ring records its automatic removals.
@@ -219,6 +221,7 @@ const LEVEL_1: Rules = Rules {
     rechecks_foreign_keys: false,
     recovers_caches: false,
     counts_drops: false,
+    aborts_for_drops: false,
     keeps_recovered_entries: false,
     records_removals: false,
     marks_down_at_exit: false,
@@ -296,6 +299,7 @@ const LEVEL_7: Rules = Rules {
 const LEVEL_8: Rules = Rules {
     records_activations: true,
     publishes_received: true,
+    aborts_for_drops: true,
     ..LEVEL_7
 };
 
@@ -366,6 +370,7 @@ impl RingCommand {
         match self {
             Self::Change { change, .. } | Self::ChangeBySteps { change, .. } => change.level(),
             Self::External(command) => command.level(),
+            Self::AbortUnreadable { cause: Some(_), .. } => FeatureLevel(8),
             Self::Refill(_)
             | Self::AbortUnreadable { .. }
             | Self::AbortRound { .. }
