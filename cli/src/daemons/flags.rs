@@ -116,6 +116,22 @@ impl Daemon {
     }
 }
 
+/// The flag of every command that sends or receives a password or a hook secret.
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+#[serde(default)]
+pub struct SecretsArgs {
+    /// Allow passwords and hook secrets to cross hosts in plaintext, or to go to an unverified server
+    #[arg(long)]
+    pub insecure_secrets: bool,
+}
+
+impl SecretsArgs {
+    /// Whether the flag or the configuration file opts in.
+    pub fn merge(&self, file: &File) -> Result<bool> {
+        Ok(self.insecure_secrets || file.parse::<Self>()?.insecure_secrets)
+    }
+}
+
 /// Flags of every data node.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 pub struct NodeArgs {

@@ -8,6 +8,7 @@ pub struct Keys(pub &'static str, pub &'static [&'static str]);
 
 const GLOBAL: &str = "control tls_ca tls_cert tls_key";
 const DAEMON: &str = "listen metrics_listen insecure tls_mode";
+const SECRETS: &str = "insecure_secrets";
 const NODE: &str = "ring node zone weight advertise data_dir";
 const COPYING: &str =
     "copy_bytes_per_second serve_bytes_per_second zone_bytes_per_second copy_streams serve_streams";
@@ -30,10 +31,12 @@ pub const KV: Keys = Keys(
 );
 pub const REDIS: Keys = Keys(
     "redis serve",
-    &[NODE, DAEMON, GLOBAL, COPYING, JOIN, STOP, REDIS_ONLY],
+    &[
+        NODE, DAEMON, GLOBAL, COPYING, JOIN, STOP, SECRETS, REDIS_ONLY,
+    ],
 );
-pub const GATEWAY: Keys = Keys("redis proxy", &[DAEMON, GLOBAL, GATEWAY_ONLY]);
-pub const AGENT: Keys = Keys("agent", &[NODE, DAEMON, GLOBAL, AGENT_ONLY, JOIN]);
+pub const GATEWAY: Keys = Keys("redis proxy", &[DAEMON, GLOBAL, SECRETS, GATEWAY_ONLY]);
+pub const AGENT: Keys = Keys("agent", &[NODE, DAEMON, GLOBAL, AGENT_ONLY, JOIN, SECRETS]);
 pub const MOVER: Keys = Keys("mover", &[MOVING, GLOBAL, "exec args sizes"]);
 pub const POSTGRES: Keys = Keys(
     "postgres mover",
