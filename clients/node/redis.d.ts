@@ -15,6 +15,8 @@ export interface RedisCacheOptions {
   reportLoad?: boolean;
   /** Reads miss whenever no replica can be reached, and not only once the owner is marked down. Default false. */
   missOnFailure?: boolean;
+  /** Lets `redis.password` go to another host in plaintext, or over TLS that does not verify the server. Default false. */
+  insecureSecrets?: boolean;
 }
 
 /** Strings are encoded as UTF-8. */

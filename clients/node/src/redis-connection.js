@@ -6,6 +6,7 @@ import { within } from './deadline.js';
 import { Clock } from './redis-clock.js';
 import { Unanswered, isReplyError } from './redis-errors.js';
 import { Identity } from './redis-identity.js';
+import { isConfined, needOwnHost } from './redis-password.js';
 
 /** @import { Deadline } from './deadline.js' */
 /**
@@ -43,11 +44,12 @@ export class Connection {
   constructor(address, options) {
     this.#options = options;
     const { tls } = options.redis;
+    const host = address.replace(/^\[|\]?:[^:]*$/g, '');
     this.#redis = new Redis({
       ...options.redis,
       // Trusts an intermediate in the CA file, as the agents do.
       tls: tls && typeof tls !== 'string' ? { allowPartialTrustChain: true, ...tls } : tls,
-      host: address.replace(/^\[|\]?:[^:]*$/g, ''),
+      host,
       port: Number(address.split(':').at(-1)),
       lazyConnect: true,
       connectTimeout: options.timeoutMs,
@@ -64,8 +66,17 @@ export class Connection {
       // After a failed SELECT, ioredis would carry on in database 0.
       this.close();
     });
-    this.#ready = this.#bounded(this.#redis.connect());
+    this.#ready = this.#bounded(this.#connect(host));
     this.#ready.catch(() => this.close());
+  }
+
+  /** ioredis logs in as soon as it has connected, so the host is checked first. @param {string} host */
+  async #connect(host) {
+    if (isConfined(this.#options)) {
+      await needOwnHost(host, this.#options.redis.family);
+      if (this.closed) throw new Error('the connection is closed');
+    }
+    await this.#redis.connect();
   }
 
   get closed() {

@@ -24,6 +24,9 @@ export class Unanswered extends Error {}
 /** The server is a replica, or has no valid fence of the node. */
 export class Unfenced extends Error {}
 
+/** A connection was not opened, because it would have exposed the password. */
+export class ExposedPassword extends Error {}
+
 /** Whether Redis itself returned the error. @param {unknown} error @param {string[]} codes Any code, if empty. */
 export function isReplyError(error, ...codes) {
   if (!(error instanceof Error) || error.name !== 'ReplyError') return false;

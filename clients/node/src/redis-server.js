@@ -1,7 +1,7 @@
 /** One node's Redis server: runs fenced requests, and turns their failures into `CacheError`s. */
 
 import { Connection } from './redis-connection.js';
-import { CacheError, Disconnected, Unanswered, Unfenced, isReplyError } from './redis-errors.js';
+import { CacheError, Disconnected, ExposedPassword, Unanswered, Unfenced, isReplyError } from './redis-errors.js';
 import { OK, STALE, checkRead, readTransaction, scriptCalls } from './redis-fence.js';
 import { Tally } from './redis-load.js';
 import { Outage } from './redis-outage.js';
@@ -172,6 +172,7 @@ export class Server {
       const advice = `check that its agent runs and uses this address and database ${database}, and that the server's role is master`;
       return new CacheError('unready', `${this.#name} ${cause.message}; ${advice}`, { cause });
     }
+    if (cause instanceof ExposedPassword) return new CacheError('failed', text);
     if (!isReplyError(cause)) return new Disconnected(text);
     if (isReplyError(cause, 'BUSY', 'NOSCRIPT')) return new CacheError('unavailable', text);
     return new CacheError(isReplyError(cause, 'LOADING') ? 'unready' : 'failed', text);

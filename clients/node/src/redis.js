@@ -18,7 +18,15 @@ export { CacheError } from './redis-errors.js';
 const RESERVED = 'annulus:';
 const EMPTY = Buffer.alloc(0);
 /** @type {Required<RedisCacheOptions>} */
-const DEFAULTS = { timeoutMs: 5_000, attemptTimeoutMs: 1_000, redis: {}, addresses: {}, reportLoad: true, missOnFailure: false };
+const DEFAULTS = {
+  timeoutMs: 5_000,
+  attemptTimeoutMs: 1_000,
+  redis: {},
+  addresses: {},
+  reportLoad: true,
+  missOnFailure: false,
+  insecureSecrets: false,
+};
 const REDIS_OPTIONS = ['username', 'password', 'db', 'tls', 'family', 'connectionName'];
 
 export class RedisCache {
@@ -136,7 +144,7 @@ function checked(options) {
   const all = withDefaults(DEFAULTS, options);
   needMs('timeoutMs', all.timeoutMs);
   needMs('attemptTimeoutMs', all.attemptTimeoutMs);
-  for (const name of /** @type {const} */ (['reportLoad', 'missOnFailure'])) {
+  for (const name of /** @type {const} */ (['reportLoad', 'missOnFailure', 'insecureSecrets'])) {
     if (typeof all[name] !== 'boolean') throw new TypeError(`${name}: a boolean, not ${typeof all[name]}`);
   }
   const unsupported = Object.keys(all.redis).find((name) => !REDIS_OPTIONS.includes(name));

@@ -20,6 +20,7 @@ from .client import Client
 from .deadline import check_seconds
 from .redis_asyncio import AsyncIo, run_batch
 from .redis_io import BlockingIo, Io, complete
+from .redis_password import protect_password
 from .redis_read import read
 from .redis_ring import Ring
 from .redis_write import Batch
@@ -59,12 +60,14 @@ class _Cache:
         addresses: Mapping[str, str] | None,
         report_load: bool,
         miss_on_failure: bool,
+        insecure_secrets: bool,
         options: dict[str, Any],
     ) -> None:
         check_seconds("timeout", timeout)
         for name, value in [
             ("report_load", report_load),
             ("miss_on_failure", miss_on_failure),
+            ("insecure_secrets", insecure_secrets),
         ]:
             if not isinstance(value, bool):
                 raise TypeError(f"{name} is True or False, not {value!r}")
@@ -82,6 +85,8 @@ class _Cache:
             # Trusts an intermediate in the CA file, as the agents do.
             flags = [ssl.VerifyFlags["VERIFY_X509_PARTIAL_CHAIN"]]
             options.setdefault("ssl_include_verify_flags", flags)
+        if not insecure_secrets:
+            protect_password(options, is_async=driver is not redis.Redis)
         self._encoder: Any = redis.ConnectionPool(
             # redis-py 5 also has the names charset and errors.
             encoding=options.get("charset") or options.get("encoding", "utf-8"),
@@ -130,6 +135,9 @@ class RedisCache(_Cache):
     for example ``password``, ``ssl`` or ``socket_timeout`` (default 1 s). ``report_load``
     tells the agents which slots are in use, for hot-slot warnings and the balancer.
 
+    A password goes to another host only over TLS that verifies the server. Otherwise calls raise
+    ``redis.AuthenticationError``, unless ``insecure_secrets`` is set.
+
     The keys of a server that cannot be reached miss once its node is marked down, or at once
     with ``miss_on_failure``. Their writes then raise ``redis.ConnectionError`` without waiting.
 
@@ -145,11 +153,19 @@ class RedisCache(_Cache):
         addresses: Mapping[str, str] | None = None,
         report_load: bool = True,
         miss_on_failure: bool = False,
+        insecure_secrets: bool = False,
         **options: Any,
     ) -> None:
         io = BlockingIo(require_sync(client, "RedisCache"))
         super().__init__(
-            io, redis.Redis, timeout, addresses, report_load, miss_on_failure, options
+            io,
+            redis.Redis,
+            timeout,
+            addresses,
+            report_load,
+            miss_on_failure,
+            insecure_secrets,
+            options,
         )
 
     def __enter__(self) -> Self:
@@ -233,6 +249,7 @@ class AsyncRedisCache(_Cache):
         addresses: Mapping[str, str] | None = None,
         report_load: bool = True,
         miss_on_failure: bool = False,
+        insecure_secrets: bool = False,
         **options: Any,
     ) -> None:
         io = AsyncIo(as_async(client))
@@ -243,6 +260,7 @@ class AsyncRedisCache(_Cache):
             addresses,
             report_load,
             miss_on_failure,
+            insecure_secrets,
             options,
         )
 
