@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use annulus_redis_cache::gateway::{Gateway, GatewayConfig, Passwords};
+use annulus_redis_cache::gateway::{Gateway, GatewayConfig, GatewayError, Passwords};
 use annulus_ring::RingName;
 use clap::Args;
 use serde::{Deserialize, Deserializer};
@@ -14,7 +14,7 @@ use super::{
     cannot_start,
     closing::Closing,
     config::{self, required},
-    flags::{Daemon, DaemonArgs},
+    flags::{Daemon, DaemonArgs, SecretsArgs},
     keys,
 };
 use crate::{
@@ -42,6 +42,9 @@ pub struct GatewayArgs {
     #[command(flatten)]
     #[serde(skip)]
     daemon: DaemonArgs,
+    #[command(flatten)]
+    #[serde(skip)]
+    secrets: SecretsArgs,
     /// File with the clients' passwords, one per line [default: $ANNULUS_REDIS_PASSWORD, or none]
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
@@ -78,12 +81,9 @@ pub struct GatewayArgs {
     /// Do not sample key names for INFO hotkeys
     #[arg(long)]
     no_hot_keys: bool,
-    /// Refuse a transaction or RENAME across slots, instead of splitting it
-    #[arg(long)]
-    strict_multi: bool,
-    /// Refuse a script's use of any key that it has not declared
-    #[arg(long)]
-    strict_scripts: bool,
+    #[command(flatten)]
+    #[serde(skip)]
+    strict: StrictArgs,
     /// How long a request waits for a server or a newer snapshot [default: 5s]
     #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     #[serde(deserialize_with = "timeout")]
@@ -99,6 +99,33 @@ pub struct GatewayArgs {
     #[arg(long, value_name = "SIZE", value_parser = values::parse_size::<usize>)]
     #[serde(deserialize_with = "size")]
     max_buffers: Option<usize>,
+}
+
+/// The checks that keep a ring from answering differently from one Redis server. Each is on by default.
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+pub struct StrictArgs {
+    /// Refuse a transaction or RENAME across slots. With =false, split it and give up its atomicity [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true", hide_possible_values = true)]
+    strict_multi: Option<bool>,
+    /// Refuse a script's use of any key that it has not declared. With =false, such a use can reach the wrong
+    /// server [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true", hide_possible_values = true)]
+    strict_scripts: Option<bool>,
+}
+
+impl StrictArgs {
+    /// The flags that pass these settings on to a gateway.
+    pub fn flags(&self) -> impl Iterator<Item = String> {
+        let settings = [
+            ("multi", self.strict_multi),
+            ("scripts", self.strict_scripts),
+        ];
+        settings
+            .into_iter()
+            .filter_map(|(name, value)| Some(format!("--strict-{name}={}", value?)))
+    }
 }
 
 fn parse_timeout(text: &str) -> Result<Duration, String> {
@@ -130,7 +157,7 @@ pub async fn run(global: &Global, args: GatewayArgs) -> Result {
         Some(address) => Some(super::bind(daemon.allow("--metrics", address)?).await?),
         None => None,
     };
-    let mut gateway = Gateway::start(config).map_err(cannot_start)?;
+    let mut gateway = Gateway::start(config).map_err(failure)?;
     if let Some(listener) = metrics {
         gateway.serve_metrics(listener);
     }
@@ -145,6 +172,21 @@ pub async fn run(global: &Global, args: GatewayArgs) -> Result {
     daemon.wait(closing, address, failure).await?;
     gateway.shutdown().await;
     Ok(())
+}
+
+fn failure(error: GatewayError) -> Failure {
+    match error {
+        GatewayError::Unauthenticated(_) => Failure::usage(
+            error,
+            "pass --password-file or --listen-ca, with --listen-cert and --listen-key, or --insecure on a \
+             trusted network",
+        ),
+        GatewayError::PlaintextPassword(_) => Failure::usage(
+            error,
+            "pass --listen-cert and --listen-key, or --insecure-secrets on a trusted network",
+        ),
+        _ => cannot_start(error),
+    }
 }
 
 /// `variable` is the password in the environment.
@@ -182,24 +224,19 @@ fn settings(
     }
     config.passwords = passwords(args.password_file.as_deref(), variable)?;
     config.listen_identity = config::pair("listen", args.listen_cert, args.listen_key)?;
-    let is_protected = config.passwords.is_some() || config.listen_identity.is_some();
-    if !is_protected && !daemon.insecure && !config.listen.ip().is_loopback() {
-        return Err(Failure::usage(
-            format!(
-                "--listen {} is not loopback, and any client could read and write the ring",
-                config.listen
-            ),
-            "pass --password-file, or --listen-cert and --listen-key, or --insecure on a trusted network",
-        ));
-    }
     config.listen_ca = args.listen_ca;
+    config.insecure = daemon.insecure;
+    config.insecure_secrets = args.secrets.merge(&daemon.file)?;
+    config.server_tls.insecure_secrets = config.insecure_secrets;
     config.server_url = args.server_url.unwrap_or(config.server_url);
     config.server_tls.ca = args.server_ca;
     config.server_tls.identity = config::pair("server", args.server_cert, args.server_key)?;
     config.near_cache = args.near_cache.filter(|ttl| !ttl.is_zero());
     config.hot_keys = !(args.no_hot_keys || file.no_hot_keys);
-    config.strict_multi = args.strict_multi || file.strict_multi;
-    config.strict_scripts = args.strict_scripts || file.strict_scripts;
+    let (mut strict, stored) = (args.strict, daemon.file.parse::<StrictArgs>()?);
+    fill!(strict, stored; strict_multi, strict_scripts);
+    config.strict_multi = strict.strict_multi.unwrap_or(config.strict_multi);
+    config.strict_scripts = strict.strict_scripts.unwrap_or(config.strict_scripts);
     config.timeout = args.request_timeout.unwrap_or(config.timeout);
     config.max_clients = args
         .max_clients
@@ -271,16 +308,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_non_loopback_address_needs_a_password_tls_or_insecure() {
-        for (flags, variable, is_allowed) in [
-            ("", None, false),
-            ("", Some(""), false),
-            ("", Some("secret"), true),
-            ("--listen-cert c --listen-key k", None, true),
-            ("--insecure", None, true),
+    async fn the_gateway_is_strict_unless_a_flag_or_a_key_opts_out() {
+        for (flags, line, expected) in [
+            ("", "", (true, true)),
+            ("--strict-multi=false --strict-scripts", "", (false, true)),
+            ("", "strict_scripts = false", (true, false)),
+            ("--strict-multi", "strict_multi = false", (true, true)),
         ] {
-            let config = settings(flags, "ring = 'a'\nlisten = '192.0.2.1:1'", variable);
-            assert_eq!(config.is_ok(), is_allowed, "{flags} {variable:?}");
+            let text = format!("ring = 'a'\nlisten = '127.0.0.1:1'\n{line}");
+            let config = settings(flags, &text, None).expect("complete");
+            let found = (config.strict_multi, config.strict_scripts);
+            assert_eq!(found, expected, "{flags} {line}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_insecure_secrets_allows_plaintext_passwords() {
+        for (flags, line, expected) in [
+            ("--insecure", "", false),
+            ("--insecure-secrets", "", true),
+            ("", "insecure_secrets = true", true),
+        ] {
+            let text = format!("ring = 'a'\nlisten = '127.0.0.1:1'\n{line}");
+            let config = settings(flags, &text, Some("secret")).expect("complete");
+            assert_eq!(config.insecure_secrets, expected, "{flags} {line}");
+            assert_eq!(config.server_tls.insecure_secrets, expected);
         }
     }
 

@@ -12,7 +12,7 @@ use super::{
     cannot_start,
     config::{self, required},
     copying::CopyingArgs,
-    flags::{Daemon, DaemonArgs, NodeArgs},
+    flags::{Daemon, DaemonArgs, NodeArgs, SecretsArgs},
     gateway::{self, GatewayArgs},
     hold_down::HoldDown,
     join::{JoinArgs, Joiner},
@@ -61,6 +61,8 @@ pub struct RedisServeArgs {
     daemon: DaemonArgs,
     #[command(flatten)]
     redis: ServerArgs,
+    #[command(flatten)]
+    secrets: SecretsArgs,
     #[command(flatten)]
     copying: CopyingArgs,
     #[command(flatten)]
@@ -201,6 +203,7 @@ fn settings(daemon: &Daemon, args: RedisServeArgs) -> Result<(RedisNodeConfig, R
     options.keep_on_restart = redis.keep_on_restart || file.keep_on_restart;
     options.server_tls.ca = redis.server_ca;
     options.server_tls.identity = config::pair("server", redis.server_cert, redis.server_key)?;
+    options.server_tls.insecure_secrets = args.secrets.merge(&daemon.file)?;
     let service = redis
         .service
         .map(|text| values::endpoint(&text, "--service"));

@@ -8,14 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use annulus_redis_cache::{
-    RedisTls,
-    gateway::import::{Import, ImportConfig, ImportError, Phase, Progress},
-};
+use annulus_redis_cache::gateway::import::{Import, ImportConfig, ImportError, Phase, Progress};
 use clap::Args;
 use serde::Serialize;
 
-use super::closing::Closing;
+use super::{closing::Closing, flags::SecretsArgs};
 use crate::{
     exit::{Failure, Result},
     input::{Global, values},
@@ -55,6 +52,10 @@ pub struct ImportArgs {
     /// Replace or delete the keys that the target already has. After the switch, this destroys new writes
     #[arg(long)]
     overwrite: bool,
+    /// Import although the old servers run no scripts. The keys of a server that --server omits are then skipped
+    /// unnoticed
+    #[arg(long)]
+    accept: bool,
     /// Scan at most this many keys per second, until Ctrl-C [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     scan_rate: Option<u32>,
@@ -79,6 +80,8 @@ pub struct ImportArgs {
     /// Private key of --to-cert
     #[arg(long, value_name = "FILE", requires = "to_cert")]
     to_key: Option<PathBuf>,
+    #[command(flatten)]
+    secrets: SecretsArgs,
 }
 
 /// Runs `annulus redis import`. The first signal finishes it, and the second abandons it.
@@ -113,7 +116,10 @@ fn settings(global: &Global, args: ImportArgs) -> Result<ImportConfig> {
     config.source_tls.identity = args.server_cert.zip(args.server_key);
     config.target_tls.ca = args.to_ca;
     config.target_tls.identity = args.to_cert.zip(args.to_key);
+    config.source_tls.insecure_secrets = args.secrets.insecure_secrets;
+    config.target_tls.insecure_secrets = args.secrets.insecure_secrets;
     config.overwrite = args.overwrite;
+    config.accept_unchecked = args.accept;
     config.scan_rate = args.scan_rate.and_then(NonZeroU32::new);
     config.max_backlog = args.max_backlog.unwrap_or(config.max_backlog);
     config.timeout = global.timeout.max(MIN_TIMEOUT);
@@ -129,7 +135,7 @@ fn settings(global: &Global, args: ImportArgs) -> Result<ImportConfig> {
         ("--server", &config.source_tls, source_uses_tls),
         ("--to", &config.target_tls, uses_tls(&config.target)),
     ] {
-        if !is_used && *files != RedisTls::default() {
+        if !is_used && files.has_files() {
             return Err(Failure::usage(
                 format!("{flag}-ca and {flag}-cert need an address with TLS"),
                 "start the address with rediss://",
@@ -164,6 +170,10 @@ fn failure(error: ImportError) -> Failure {
         ImportError::UnlistedServer { .. } => {
             Failure::refused(error, "pass every server of the proxy's pool to --server")
         }
+        ImportError::Unchecked(_) => Failure::refused(
+            error,
+            "allow EVAL and INFO on the old servers, or compare --server with the proxy's pool and pass --accept",
+        ),
         ImportError::DumpFormat => Failure::refused(
             error,
             "run the old servers' version of Redis in the new ring, then import with --overwrite",

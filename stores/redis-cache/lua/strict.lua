@@ -1,4 +1,4 @@
--- The layer of wrapper.lua that refuses undeclared keys, under `--strict-scripts`.
+-- The layer of wrapper.lua that refuses undeclared keys, unless the gateway has `--strict-scripts=false`.
 do
   local run, declared = try, {}
   -- A copy, because the script can change KEYS.
@@ -39,6 +39,7 @@ do
     if not reason then return run(...) end
     -- A line break would split the reply in two.
     local text = "ERR --strict-scripts refuses '" .. name:sub(1, 64) .. "': " .. reason
+    text = text .. '; a gateway with --strict-scripts=false would run it on this server alone'
     return {err = (text:gsub('[^ -~]', '?'))}
   end
 end

@@ -32,6 +32,7 @@ mod entry;
 mod fence;
 mod load;
 mod outage;
+mod plaintext;
 mod problems;
 mod renames;
 mod request;

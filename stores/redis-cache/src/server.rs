@@ -1,6 +1,7 @@
 //! One Redis-protocol server: its connections, and the commands that need no epoch check. Calls block.
 
 use std::{
+    net::ToSocketAddrs as _,
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
@@ -21,6 +22,7 @@ use crate::{
     load::Tally,
     lock,
     outage::Outage,
+    plaintext,
     session::{Identity, Session, former_replid},
     tls::RedisTls,
     usage,
@@ -216,22 +218,12 @@ impl Server {
 
     /// Opens a connection outside the pool.
     pub(crate) fn connect(&self) -> RedisResult<Session> {
-        let connect = |client: &Client| client.get_connection_with_timeout(TIMEOUT);
         // The library's own `SELECT` would drop an error's code, such as `BUSY`.
         let settings = self.info.redis_settings().clone().set_db(0);
         let info = self.info.clone().set_redis_settings(settings);
-        let renewed = self.tls.client(info).and_then(|client| {
-            let connection = connect(&client)?;
-            *lock(&self.client) = client;
-            Ok(connection)
-        });
-        let mut connection = match renewed {
-            // An issuer may be halfway through replacing the files.
-            Err(error) if self.tls != RedisTls::default() && !error.is_timeout() => {
-                let last = lock(&self.client).clone();
-                connect(&last).map_err(|_| error)?
-            }
-            result => result?,
+        let mut connection = match plaintext::confined(&info, &self.tls) {
+            Some(place) => connect_on_this_host(&info, place)?,
+            None => self.connect_anywhere(info)?,
         };
         connection.set_read_timeout(Some(TIMEOUT))?;
         connection.set_write_timeout(Some(TIMEOUT))?;
@@ -239,6 +231,23 @@ impl Server {
             cmd("SELECT").arg(self.database()).exec(&mut connection)?;
         }
         Ok(Session::new(connection))
+    }
+
+    fn connect_anywhere(&self, info: ConnectionInfo) -> RedisResult<Connection> {
+        let connect = |client: &Client| client.get_connection_with_timeout(TIMEOUT);
+        let renewed = self.tls.client(info).and_then(|client| {
+            let connection = connect(&client)?;
+            *lock(&self.client) = client;
+            Ok(connection)
+        });
+        match renewed {
+            // An issuer may be halfway through replacing the files.
+            Err(error) if self.tls.has_files() && !error.is_timeout() => {
+                let last = lock(&self.client).clone();
+                connect(&last).map_err(|_| error)
+            }
+            result => result,
+        }
     }
 
     /// Opens and closes a connection. That fails if a certificate has expired or `maxclients` is reached.
@@ -505,6 +514,23 @@ impl Server {
             })?;
         Ok((hits.unwrap_or(0), misses.unwrap_or(0)))
     }
+}
+
+/// Tries each address of `place` that belongs to this host.
+fn connect_on_this_host(info: &ConnectionInfo, place: (&str, u16)) -> RedisResult<Connection> {
+    let refused = |reason: plaintext::ExposedPassword| {
+        let kind = redis::ErrorKind::InvalidClientConfig;
+        RedisError::from((kind, "not connecting", reason.to_string()))
+    };
+    let mut result = Err(refused(plaintext::ExposedPassword));
+    for address in plaintext::own_addresses(place.to_socket_addrs()?).map_err(refused)? {
+        let address = ConnectionAddr::Tcp(address.ip().to_string(), address.port());
+        result = Client::open(info.clone().set_addr(address))?.get_connection_with_timeout(TIMEOUT);
+        if !result.as_ref().is_err_and(RedisError::is_io_error) {
+            break;
+        }
+    }
+    result
 }
 
 fn is_closed(error: &RedisError) -> bool {

@@ -16,14 +16,22 @@ pub struct RedisTls {
     pub ca: Option<PathBuf>,
     /// A client certificate and its private key.
     pub identity: Option<(PathBuf, PathBuf)>,
+    /// Whether a `redis://` URL may send its password to another host. By default, such a connection is refused.
+    pub insecure_secrets: bool,
 }
 
 impl RedisTls {
+    /// Whether a CA or a client certificate is set. Either needs a `rediss://` URL.
+    #[must_use]
+    pub fn has_files(&self) -> bool {
+        self.ca.is_some() || self.identity.is_some()
+    }
+
     /// A client with the files' current content.
     pub(crate) fn client(&self, info: ConnectionInfo) -> RedisResult<Client> {
-        match *self == Self::default() {
-            true => Client::open(info),
-            false => Client::build_with_tls(info, self.load()?),
+        match self.has_files() {
+            true => Client::build_with_tls(info, self.load()?),
+            false => Client::open(info),
         }
     }
 

@@ -114,15 +114,27 @@ impl CacheClient {
         ring: Client,
         servers: impl IntoIterator<Item = (NodeId, String)>,
     ) -> Result<Self, CacheError> {
-        let mut client = Self::with_url(ring, SERVICE, RedisTls::default())?;
+        Self::with_url(ring, SERVICE, RedisTls::default())?.with_servers(servers)
+    }
+
+    /// Overrides the addresses of some nodes, each with a `host:port` or a whole URL. They share the client's
+    /// [`RedisTls`].
+    ///
+    /// # Errors
+    /// [`CacheError::Server`] if an address is invalid.
+    pub fn with_servers(
+        mut self,
+        servers: impl IntoIterator<Item = (NodeId, String)>,
+    ) -> Result<Self, CacheError> {
         for (node, address) in servers {
-            let server = Server::new(&address, &client.tls)?;
-            client.servers.insert(node, Arc::new(server));
+            let server = Server::new(&address, &self.tls)?;
+            self.servers.insert(node, Arc::new(server));
         }
-        Ok(client)
+        Ok(self)
     }
 
     /// A client that puts each service address into `url`, such as `rediss://user:password@{service}`.
+    /// With `redis://` and a password, calls to a server on another host fail unless `tls` has `insecure_secrets`.
     ///
     /// # Errors
     /// [`CacheError::NoPlaceholder`], or [`CacheError::Server`] if the URL or a file is invalid.

@@ -29,6 +29,11 @@ pub struct GatewayConfig {
     pub listen_identity: Option<(PathBuf, PathBuf)>,
     /// A PEM file with the roots of the certificates that clients must then present.
     pub listen_ca: Option<PathBuf>,
+    /// Whether any client may connect on a non-loopback address, without a password or a certificate.
+    pub insecure: bool,
+    /// Whether clients may send their password without TLS on a non-loopback address. `server_tls` has the same
+    /// setting for the servers' password.
+    pub insecure_secrets: bool,
     /// The URL of each server, such as `rediss://user:password@{service}`. The default is `{service}`.
     pub server_url: String,
     /// Certificates for `rediss://` servers.
@@ -37,9 +42,9 @@ pub struct GatewayConfig {
     pub near_cache: Option<Duration>,
     /// Whether requests are sampled for `INFO hotkeys`. The default is true.
     pub hot_keys: bool,
-    /// Whether a transaction or `RENAME` with keys in several slots is refused instead of split.
+    /// Whether a transaction or `RENAME` with keys in several slots is refused instead of split. The default is true.
     pub strict_multi: bool,
-    /// Whether a script gets an error for each key that it has not declared.
+    /// Whether a script gets an error for each key that it has not declared. The default is true.
     pub strict_scripts: bool,
     /// How long a request waits for a server, a fence or a snapshot. The default is 5 s.
     pub timeout: Duration,
@@ -70,6 +75,14 @@ pub enum GatewayError {
     /// The servers' URL has an unknown scheme.
     #[error("the servers' URL must start with redis:// or rediss://")]
     Scheme,
+    /// Clients would need neither a password nor a certificate, and `insecure` is not set.
+    #[error("the listen address {0} is not loopback, and any client could read and write the ring")]
+    Unauthenticated(SocketAddr),
+    /// Clients would send their password without TLS, and `insecure_secrets` is not set.
+    #[error(
+        "the listen address {0} is not loopback, and clients would send their password in plaintext"
+    )]
+    PlaintextPassword(SocketAddr),
     /// A certificate or key is unusable.
     #[error("cannot set up TLS to the {peers}: {source}")]
     Tls {
@@ -103,16 +116,33 @@ impl GatewayConfig {
             passwords: None,
             listen_identity: None,
             listen_ca: None,
+            insecure: false,
+            insecure_secrets: false,
             server_url: SERVICE.to_owned(),
             server_tls: RedisTls::default(),
             near_cache: None,
             hot_keys: true,
-            strict_multi: false,
-            strict_scripts: false,
+            strict_multi: true,
+            strict_scripts: true,
             timeout: Duration::from_secs(5),
             max_clients: 20_000,
             max_message: 32 << 20,
             max_buffers: 512 << 20,
+        }
+    }
+
+    /// Checks that other hosts can neither use the ring without credentials nor see a client's password. A
+    /// client sends its password unasked, so refusing its connection would be too late.
+    pub(super) fn check_listener(&self) -> Result<(), GatewayError> {
+        let has_password = self.password.is_some() || self.passwords.is_some();
+        if self.listen.ip().is_loopback() {
+            Ok(())
+        } else if !has_password && self.listen_ca.is_none() && !self.insecure {
+            Err(GatewayError::Unauthenticated(self.listen))
+        } else if has_password && self.listen_identity.is_none() && !self.insecure_secrets {
+            Err(GatewayError::PlaintextPassword(self.listen))
+        } else {
+            Ok(())
         }
     }
 
@@ -157,5 +187,49 @@ impl GatewayConfig {
             peers: "servers",
             source,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_client::testing::TestRing;
+
+    use super::*;
+
+    #[test]
+    fn a_listener_beyond_loopback_needs_credentials_and_tls_for_a_password() {
+        for (settings, expected) in [
+            ("", "unauthenticated"),
+            ("tls", "unauthenticated"),
+            ("tls insecure_secrets", "unauthenticated"),
+            ("password", "plaintext"),
+            ("password insecure", "plaintext"),
+            ("password tls", "ok"),
+            ("password insecure_secrets", "ok"),
+            ("password loopback", "ok"),
+            ("tls ca", "ok"),
+            ("insecure", "ok"),
+            ("loopback", "ok"),
+        ] {
+            let has = |name: &str| settings.split(' ').any(|word| word == name);
+            let ip = if has("loopback") {
+                [127, 0, 0, 1]
+            } else {
+                [0; 4]
+            };
+            let mut config = GatewayConfig::new(TestRing::new(["a"]).client(), (ip, 0).into());
+            config.password = has("password").then(|| "secret".into());
+            config.listen_identity = has("tls").then(|| ("cert".into(), "key".into()));
+            config.listen_ca = has("ca").then(|| "ca".into());
+            config.insecure = has("insecure");
+            config.insecure_secrets = has("insecure_secrets");
+            let found = match config.check_listener() {
+                Ok(()) => "ok",
+                Err(GatewayError::Unauthenticated(_)) => "unauthenticated",
+                Err(GatewayError::PlaintextPassword(_)) => "plaintext",
+                Err(other) => panic!("{other}"),
+            };
+            assert_eq!(found, expected, "{settings}");
+        }
     }
 }

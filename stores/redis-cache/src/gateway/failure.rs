@@ -51,6 +51,14 @@ impl Failure {
         ))
     }
 
+    /// As [`Self::cross_slot`], for a command that the gateway would split under `opt_out`.
+    pub(super) fn not_atomic(command: &str, opt_out: &str) -> Self {
+        Self::Refused(format!(
+            "CROSSSLOT the keys of '{command}' are in different slots; give them one {{tag}}, or \
+             start the gateway with {opt_out}=false to run it without atomicity"
+        ))
+    }
+
     /// Clients recognize Redis's wording of this error.
     pub(super) fn unknown_command(args: &[Bytes]) -> Self {
         let rest = args.iter().skip(1).take(4);

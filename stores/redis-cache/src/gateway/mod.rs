@@ -69,6 +69,7 @@ pub use self::{
     config::{GatewayConfig, GatewayError},
     passwords::Passwords,
 };
+use crate::RedisTls;
 
 const READINESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The connections that may wait to be accepted, as when all clients reconnect at once.
@@ -78,6 +79,7 @@ const BACKLOG: u32 = 4_096;
 pub(crate) struct Context {
     /// The template of the servers' URLs. It may hold a password, so never log it.
     url: String,
+    server_tls: RedisTls,
     connector: Option<RefCell<Reloading<TlsConnector>>>,
     timeout: Duration,
     pub budget: Rc<Budget>,
@@ -104,6 +106,7 @@ impl Context {
         };
         Rc::new(Self {
             url: config.server_url.clone(),
+            server_tls: config.server_tls.clone(),
             connector: connector.map(RefCell::new),
             timeout: config.timeout,
             budget: budget.into(),
@@ -136,6 +139,7 @@ impl Gateway {
     /// # Errors
     /// [`GatewayError`].
     pub fn start(config: GatewayConfig) -> Result<Self, GatewayError> {
+        config.check_listener()?;
         let (acceptor, connector) = (config.acceptor()?, config.connector()?);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -250,7 +254,6 @@ fn share(config: &GatewayConfig, context: Rc<Context>) -> Rc<Shared> {
         context,
         scripts: Scripts::new(config.strict_scripts).into(),
         passwords: config.passwords.clone().or(single).map(RefCell::new),
-        is_multi_strict: config.strict_multi,
         starting_until: Instant::now() + config.timeout,
     })
 }

@@ -39,7 +39,8 @@ impl Passwords {
         }
     }
 
-    /// Takes a password from each line that is not blank. Spaces are part of a password.
+    /// Takes a password from each line that is not blank. Spaces are part of a password. A line that starts
+    /// with `\#` stands for a password that starts with `#`.
     ///
     /// # Errors
     /// The text is not UTF-8, or has no password, a control character or a comment. Errors never quote it.
@@ -55,8 +56,14 @@ impl Passwords {
             let invalid = |why: &str| Err(io::Error::other(format!("line {number} {why}")));
             match line.split_whitespace().next() {
                 None if is_list || line.is_empty() => {}
-                Some("#") if is_list => return invalid("is a comment, which is not supported"),
+                // A password that was commented out must not become a valid one.
+                Some(word) if is_list && word.starts_with('#') => {
+                    return invalid(
+                        "is a comment, which is not supported; write a password's leading # as \\#",
+                    );
+                }
                 _ if line.contains(char::is_control) => return invalid("has a control character"),
+                _ if line.starts_with("\\#") => passwords.push(&line[1..]),
                 _ => passwords.push(line),
             }
         }
@@ -136,7 +143,7 @@ mod tests {
             ("a\r", &["a"]),
             ("# a\n", &["# a"]),
             (" \n", &[" "]),
-            ("\nold\r\n \t\n\u{feff}#new", &["old", "#new"]),
+            ("\nold\r\n \t\n\u{feff}\\#new", &["old", "#new"]),
         ] {
             let passwords = Passwords::parse(text.as_bytes()).expect(text);
             assert_eq!(passwords, Passwords::of(expected), "{text:?}");
@@ -153,8 +160,10 @@ mod tests {
             (b"\xff\xfea\0", "it is not UTF-8"),
             (b"a\nb\tc", "line 2 has a control character"),
             (b"# old\na", "line 1 is a comment, which is not supported"),
+            (b"a\n#old", "line 2 is a comment, which is not supported"),
         ] {
-            assert_eq!(Passwords::parse(text).expect_err(error).to_string(), error);
+            let found = Passwords::parse(text).expect_err(error).to_string();
+            assert_eq!(found.split(';').next(), Some(error));
         }
     }
 }

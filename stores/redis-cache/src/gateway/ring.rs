@@ -68,6 +68,8 @@ pub(super) struct Ring {
     pub near_cache: Option<NearCache>,
     pub hot_keys: Option<RefCell<HotKeys>>,
     pub stats: Stats,
+    /// Whether a transaction or `RENAME` across slots is refused instead of split.
+    pub is_multi_strict: bool,
     /// Whether a server rejects the gateway, and no other is usable.
     pub is_locked_out: Cell<bool>,
     /// One for the owners, and one for all holders.
@@ -83,6 +85,13 @@ fn place(lookup: &Lookup, node: Handle) -> Option<(String, Endpoint)> {
     Some((addressee(lookup.snapshot(), node), service))
 }
 
+fn spans_slots(lookup: &Lookup, ops: &[Op], positions: &[usize]) -> bool {
+    let keys = positions.iter().flat_map(|at| &ops[*at].keys);
+    let mut slots = keys.map(|key| lookup.slot(key));
+    let first = slots.next();
+    slots.any(|slot| Some(slot) != first)
+}
+
 impl Ring {
     pub(super) fn new(context: Rc<Context>, client: Client, config: &GatewayConfig) -> Self {
         Self {
@@ -94,6 +103,7 @@ impl Ring {
             client,
             tours: Default::default(),
             stats: Stats::default(),
+            is_multi_strict: config.strict_multi,
             is_locked_out: Cell::new(false),
             view: RefCell::default(),
             backends: RefCell::default(),
@@ -251,6 +261,13 @@ impl Ring {
             };
             let outdated = flights.extract_if(.., |flight| flight.is_outdated(&view.lookup));
             open.extend(outdated.flat_map(|flight| flight.ops));
+            // Checked with each snapshot, because doubling the slots can separate a waiting transaction's keys.
+            if is_atomic && self.is_multi_strict && spans_slots(&view.lookup, ops, &open) {
+                for at in open.drain(..) {
+                    let refusal = Failure::not_atomic("exec", "--strict-multi");
+                    ops[at].command.reject(Err(refusal));
+                }
+            }
             Flight::group(&view.lookup, ops, open.drain(..), is_atomic, &mut flights);
             let clock = Clock { timeout, elapsed };
             let (count, mut shared) = (flights.len(), 0);

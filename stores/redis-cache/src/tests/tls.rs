@@ -54,7 +54,11 @@ fn rediss_verifies_the_server_and_presents_a_certificate() {
     let connect = |ca, identity| {
         Server::new(
             &format!("rediss://127.0.0.1:{port}"),
-            &RedisTls { ca, identity },
+            &RedisTls {
+                ca,
+                identity,
+                insecure_secrets: false,
+            },
         )?
         .inspect()
     };
@@ -63,7 +67,15 @@ fn rediss_verifies_the_server_and_presents_a_certificate() {
     assert!(connect(None, identity.clone()).is_err());
     assert!(connect(ca.clone(), None).is_err());
     assert!(
-        Server::new(&redis.address, &RedisTls { ca, identity }).is_err(),
+        Server::new(
+            &redis.address,
+            &RedisTls {
+                ca,
+                identity,
+                insecure_secrets: false
+            }
+        )
+        .is_err(),
         "certificates need rediss://"
     );
 }
@@ -87,6 +99,7 @@ fn rediss_uses_renewed_certificates_and_survives_half_written_ones() {
     let tls = RedisTls {
         ca: Some(file("ca.crt")),
         identity: Some((file("n1.crt"), file("n1.key"))),
+        insecure_secrets: false,
     };
     let server = Server::new(&format!("rediss://127.0.0.1:{port}"), &tls).unwrap();
     issue();

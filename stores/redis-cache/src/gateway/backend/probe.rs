@@ -12,6 +12,7 @@ use super::{
 use crate::{
     fence::{FENCE_KEY, HEAD, Head, REVISION_KEY},
     gateway::resp::{self, Protocol},
+    plaintext::ExposedPassword,
 };
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,6 +37,9 @@ impl Backend {
             Ok(Err(error)) => error,
             Err(_) => io::Error::other(format!("it did not answer within {PROBE_TIMEOUT:?}")),
         };
+        if error.get_ref().is_some_and(|it| it.is::<ExposedPassword>()) {
+            return Probe::Rejected(error.to_string());
+        }
         let reply = error
             .get_ref()
             .and_then(|it| it.downcast_ref::<ErrorReply>());

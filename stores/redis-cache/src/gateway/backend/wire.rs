@@ -8,7 +8,7 @@ use bytes::Bytes;
 use redis::{ConnectionAddr, ConnectionInfo, InfoDict};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
+    net::{TcpStream, lookup_host},
 };
 
 use super::link::cause_of_abort;
@@ -20,7 +20,9 @@ use crate::{
         resp::{self, Protocol},
         tls::Stream,
     },
+    plaintext,
     session::Identity,
+    tls::RedisTls,
 };
 
 /// A larger output buffer is freed after use.
@@ -54,13 +56,14 @@ pub(super) fn replica() -> io::Error {
 }
 
 impl Wire {
-    /// Connects, and sends no command.
+    /// Connects, and sends no command. Fails if the password in `info` would cross hosts in plaintext.
     pub(crate) async fn open(
-        address: &ConnectionAddr,
+        info: &ConnectionInfo,
+        tls: &RedisTls,
         connector: Option<TlsConnector>,
     ) -> io::Result<Self> {
         Ok(Self {
-            stream: dial(address, connector).await?,
+            stream: dial(info, tls, connector).await?,
             frames: Frames::default(),
             out: Vec::new(),
         })
@@ -73,7 +76,7 @@ impl Wire {
         protocol: Protocol,
     ) -> io::Result<(Self, Identity)> {
         let connector = context.connector.as_ref().map(|it| it.borrow_mut().get());
-        let mut wire = Self::open(info.addr(), connector).await?;
+        let mut wire = Self::open(info, &context.server_tls, connector).await?;
         let settings = info.redis_settings();
         let database = settings.db().to_string();
         let auth = |password| vec!["AUTH", settings.username().unwrap_or("default"), password];
@@ -225,14 +228,21 @@ impl Wire {
 }
 
 async fn dial(
-    address: &ConnectionAddr,
+    info: &ConnectionInfo,
+    tls: &RedisTls,
     connector: Option<TlsConnector>,
 ) -> io::Result<Box<dyn Stream>> {
-    let (ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. }) = address
+    let (ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. }) = info.addr()
     else {
         return Err(io::Error::other("the gateway needs a TCP address"));
     };
-    let stream = TcpStream::connect((host.as_str(), *port)).await?;
+    let stream = match plaintext::confined(info, tls) {
+        Some(place) => {
+            let own = plaintext::own_addresses(lookup_host(place).await?);
+            TcpStream::connect(&own.map_err(io::Error::other)?[..]).await?
+        }
+        None => TcpStream::connect((host.as_str(), *port)).await?,
+    };
     stream.set_nodelay(true)?;
     let Some(connector) = connector else {
         return Ok(Box::new(stream));

@@ -46,7 +46,6 @@ pub(super) struct Shared {
     pub databases: BTreeMap<u32, Rc<Ring>>,
     pub scripts: RefCell<Scripts>,
     pub passwords: Option<RefCell<Passwords>>,
-    pub is_multi_strict: bool,
     /// Until then, requests wait for the first snapshots.
     pub starting_until: Instant,
 }

@@ -240,11 +240,10 @@ impl Session {
         })
     }
 
-    /// Whether the request is a `RENAME` that the gateway runs in steps.
+    /// Whether the request is a `RENAME` that the gateway could run only in steps.
     fn splits_rename(&self, name: &[u8], args: &[Bytes]) -> bool {
         matches!((name, args), (b"rename", [_, from, to]) if crosses_slots(&self.ring, from, to))
             && self.transaction.is_none()
-            && !self.shared.is_multi_strict
     }
 
     /// Adds a request to the round, or to the open transaction.
@@ -331,6 +330,9 @@ impl Session {
                 Ok(OK)
             }
             (b"command", _) => self.ring.ask_any(&request.bytes, caller).await,
+            (b"rename", _) if self.ring.is_multi_strict => {
+                Err(Failure::not_atomic("rename", "--strict-multi"))
+            }
             (b"rename", [from, to]) => {
                 self.ring.count_keys([from, to]);
                 // Otherwise every `EXEC` would allocate its state.
@@ -367,16 +369,6 @@ impl Session {
         };
         if has_failed {
             return Err(abort(" previous errors."));
-        }
-        if self.shared.is_multi_strict && !round.ops.is_empty() {
-            let lookup = &self.ring.view()?.lookup;
-            let mut slots = round.ops.iter().map(|op| lookup.slot(&op.keys[0]));
-            if slots
-                .next()
-                .is_some_and(|first| slots.any(|slot| slot != first))
-            {
-                return Err(Failure::cross_slot("exec"));
-            }
         }
         let caller = Caller {
             protocol: self.protocol,

@@ -20,6 +20,8 @@ pub struct ImportConfig {
     pub target_tls: RedisTls,
     /// Whether the target may have keys. They are replaced, or deleted if the source lacks them.
     pub overwrite: bool,
+    /// Whether to trust that `servers` is complete when the old servers run no scripts, so that it cannot be checked.
+    pub accept_unchecked: bool,
     /// The most names to scan per second, until the import is told to finish.
     pub scan_rate: Option<NonZeroU32>,
     /// The bytes that waiting names may take. Beyond that, both sides are scanned again.
@@ -38,6 +40,7 @@ impl ImportConfig {
             source_tls: RedisTls::default(),
             target_tls: RedisTls::default(),
             overwrite: false,
+            accept_unchecked: false,
             scan_rate: None,
             max_backlog: 32 << 20,
             timeout: Duration::from_secs(10),
@@ -134,6 +137,11 @@ pub enum ImportError {
         /// Its `run_id` in `INFO`.
         run_id: String,
     },
+    /// The old servers run no scripts, for this reason, so the keys of an unlisted server would be missed unnoticed.
+    #[error(
+        "cannot check that every old server is listed, because the old proxy runs no scripts: {0}"
+    )]
+    Unchecked(String),
     /// The target rejected the dump of a key other than a string.
     #[error("the target's servers cannot read the old servers' dump format")]
     DumpFormat,

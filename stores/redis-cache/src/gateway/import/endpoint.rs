@@ -18,6 +18,7 @@ use crate::{
 pub(super) struct Endpoint {
     role: &'static str,
     server: Server,
+    tls: RedisTls,
     connector: Option<TlsConnector>,
     timeout: Duration,
 }
@@ -38,6 +39,7 @@ impl Endpoint {
         Ok(Self {
             role,
             server,
+            tls: files.clone(),
             connector: connector.transpose().map_err(|it| invalid(&it))?,
             timeout,
         })
@@ -72,7 +74,7 @@ impl Endpoint {
     pub(super) async fn connect(&self) -> Result<Connection<'_>> {
         let info = self.server.info();
         let wire = self
-            .limit(Wire::open(info.addr(), self.connector.clone()))
+            .limit(Wire::open(info, &self.tls, self.connector.clone()))
             .await?;
         let mut connection = Connection {
             peer: self,

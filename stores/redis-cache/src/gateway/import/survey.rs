@@ -58,6 +58,9 @@ impl Probe {
             match Self::choose(&import.via, import.servers.len()).await {
                 Ok(probe) => return Ok(Some(probe)),
                 Err(_) if attempts < SCRIPT_ATTEMPTS => {}
+                Err(error) if !import.config.accept_unchecked => {
+                    return Err(ImportError::Unchecked(error.to_string()));
+                }
                 Err(error) => {
                     warn!(%error, "cannot check that every old server is listed, or that the pool stays the same");
                     return Ok(None);
