@@ -34,7 +34,7 @@ class SymfonyTest(GatewayCase):
         self.assertEqual(results, [True, items, True, 0])
 
     def test_no_invalidated_item_is_served_with_strict_scripts(self) -> None:
-        gateway = self.gateway("--strict-scripts")
+        gateway = self.gateway()
         # Symfony reads a tag's items in pages of 5,000.
         self.assert_invalidates(gateway, 6_000)
         self.assertEqual(symfony(gateway, "save delete count"), [True, True, 0])
@@ -46,12 +46,14 @@ class SymfonyTest(GatewayCase):
         self.assertEqual(symfony(gateway, "count"), [0])
 
     def test_no_item_is_stored_without_strict_scripts(self) -> None:
-        self.assertEqual(symfony(self.gateway(), "save count"), [False, 0])
+        self.assertEqual(
+            symfony(self.gateway("--strict-scripts=false"), "save count"), [False, 0]
+        )
 
     def test_no_invalidated_item_is_served_without_hash_tags(self) -> None:
         with running_fleet(slot_bits=10) as fleet:
             fleet.bootstrap(fleet.add(REDIS, 2), {})
-            gateway = Gateway(fleet, "--strict-scripts")
+            gateway = Gateway(fleet)
             self.assert_invalidates(gateway, 6_000)
 
 

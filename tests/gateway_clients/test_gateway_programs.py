@@ -32,7 +32,8 @@ class ProgramsTest(unittest.TestCase):
         self.fleet = self.enterContext(running_fleet(ring_flags="--hash-tags"))
         nodes = self.fleet.add("redis-server", 4, f"--throttle {THROTTLE}")
         self.fleet.bootstrap(nodes[:3], BALLAST)
-        self.url = f"redis://{HOST}:{self.fleet.start_gateway()}"
+        # Several programs send transactions across slots.
+        self.url = f"redis://{HOST}:{self.fleet.start_gateway('--strict-multi=false')}"
         self.runners: list[Runner] = []
 
     def test_python_node_and_go_programs_are_exact_through_a_join(self) -> None:

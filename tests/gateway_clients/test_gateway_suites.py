@@ -30,7 +30,8 @@ class SuitesTest(unittest.TestCase):
         fleet.bootstrap(fleet.add("redis-server", 3), {})
         # Each of django-redis's configurations selects another database.
         databases = " ".join(f"--database {number}={RING}" for number in range(1, 16))
-        fleet.start_gateway(databases, port=6379)
+        # Both libraries send their pipelines as transactions.
+        fleet.start_gateway(f"{databases} --strict-multi=false", port=6379)
 
     def test_django_redis_at_default_settings(self) -> None:
         source = self.unpack("django_redis")

@@ -82,13 +82,13 @@ class Fleet:
         ).stdout
 
     def add(
-        self, program: str, count: int, flags: str = "", ring: str = RING
+        self, program: str, count: int, flags: str = "", ring: str = RING, port: int = 0
     ) -> list[str]:
-        """Starts servers and their agents. Returns the names of the new nodes."""
+        """Starts servers and their agents, and returns the new nodes. `port` is for a single server."""
         names = [f"n{len(self.servers) + 1 + index}" for index in range(count)]
         for name in names:
-            port = self._redis_ports[name] = self._processes.start_redis(program)
-            self.servers[name] = redis.Redis(HOST, port)
+            self._redis_ports[name] = self._processes.start_redis(program, port)
+            self.servers[name] = redis.Redis(HOST, self._redis_ports[name])
             self._processes.callback(self.servers[name].close)
             self._programs[name] = program
             for user, rules in self.acls.items():
@@ -97,7 +97,7 @@ class Fleet:
             login = "redis://agent:agent@" if self.acls else ""
             zone = f"z{len(self.servers) % self._rf + 1}"
             line = f"redis serve --ring {ring} --node {name} --zone {zone} {flags}"
-            line += f" --server {login}{HOST}:{port}"
+            line += f" --server {login}{HOST}:{self._redis_ports[name]}"
             self._agent_lines[name] = free_port(), line
             self.start_agent(name)
         self.wait_for_agents(names, ring)

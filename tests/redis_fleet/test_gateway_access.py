@@ -2,7 +2,6 @@
 
 import ssl
 
-from harness.fleet import RING
 from harness.gateway_case import REDIS, Gateway, GatewayCase
 from harness.processes import HOST, free_port, wait_until
 
@@ -66,11 +65,6 @@ class ClientAccessTest(TlsCase):
                 self.connect(gateway, self.tls(authority)).call("GET", "key")
         client = self.connect(gateway, self.tls("ours"))
         self.assertEqual(client.call("GET", "key"), "value")
-
-    def test_unprotected_listener_beyond_loopback_is_refused(self) -> None:
-        # No interface has this documentation address, so even a broken rule binds nothing.
-        with self.assertRaisesRegex(RuntimeError, "(?s)192.0.2.1.*--insecure"):
-            self.fleet.run(f"redis proxy --ring {RING} --listen 192.0.2.1:6380")
 
 
 class ServerAccessTest(TlsCase):

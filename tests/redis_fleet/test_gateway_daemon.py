@@ -68,16 +68,15 @@ class DaemonTest(GatewayCase):
         self.assertEqual(client.pipeline([["FLUSHDB"], ["GET", key]]), ["OK", None])
         self.assertEqual(self.connect(gateway).call("GET", key), "2")
 
-    def test_strict_multi_refuses_a_transaction_across_slots(self) -> None:
-        (self.processes.directory / "strict.toml").write_text("strict_multi = true")
+    def test_transaction_across_slots_is_refused_without_the_opt_out(self) -> None:
         first, second = self.key_on("n1"), self.key_on("n2")
-        for flags in ("--strict-multi", "--config strict.toml"):
-            client = self.connect(self.gateway(flags))
-            commands = [["MULTI"], ["INCR", first], ["INCR", second], ["EXEC"]]
-            self.assertIn("CROSSSLOT", str(client.pipeline(commands)))
-            self.assertEqual(client.call("EXISTS", first, second), 0)
-            commands = [["MULTI"], ["INCR", first], ["DEL", first], ["EXEC"]]
-            self.assertEqual(client.pipeline(commands)[-1], [1, 1])
+        client = self.connect(self.gateway())
+        across = [["MULTI"], ["INCR", first], ["INCR", second], ["EXEC"]]
+        self.assert_error(client.pipeline(across)[-1], "CROSSSLOT .*strict-multi=false")
+        within = [["MULTI"], ["INCR", first], ["DEL", first], ["EXEC"]]
+        self.assertEqual(client.pipeline(within)[-1], [1, 1])
+        client = self.connect(self.gateway("--strict-multi=false"))
+        self.assertEqual(client.pipeline(across)[-1], [1, 1])
 
     def test_gateway_is_live_but_not_ready_until_a_server_answers(self) -> None:
         servers = map(self.fleet.redis_process, ("n1", "n2"))

@@ -20,7 +20,6 @@ class DevTest(unittest.TestCase):
         output = directory / "output.json"
         command = [BINARY, "dev", "--redis", "-o", "json"]
         command += ["--port", str(free_port()), "--data-dir", str(directory / "data")]
-        command += ["--strict-scripts"]
         with output.open("w") as file:
             dev = subprocess.Popen(command, stdout=file, start_new_session=True)
         self.enterContext(dev)

@@ -75,7 +75,7 @@ class DifferentialTest(GatewayCase):
 
     def pair(self, plain_port: int, protocol: int) -> Pair:
         plain = self.enterContext(closing(Connection(plain_port)))
-        pair = self.connect(self.gateway()), plain
+        pair = self.connect(self.gateway("--strict-multi=false")), plain
         for connection in pair:
             self.assertIn(protocol, connection.call("HELLO", protocol))
             connection.pipeline([("SCRIPT", "LOAD", script) for script in SCRIPTS])

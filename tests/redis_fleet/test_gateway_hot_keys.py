@@ -54,7 +54,9 @@ class HotKeyTest(GatewayCase):
         ]
         expected = '"007"', self.fleet.client.lookup(b"007").slot
         for commands in kinds:
-            found = self.hottest(self.gateway("--near-cache 10s"), commands)
+            found = self.hottest(
+                self.gateway("--near-cache 10s --strict-multi=false"), commands
+            )
             self.assertEqual((found["key"], found["slot"]), expected, commands)
 
     def test_listed_name_of_any_bytes_can_be_pasted_into_redis_cli(self) -> None:

@@ -112,8 +112,8 @@ class MemberScanTest(GatewayCase):
         fleet = self.start_fleet()
         nodes = [fleet.add(program, 1)[0] for program in (REDIS, REDIS_8, VALKEY)]
         fleet.bootstrap(nodes, {})
-        client = self.connect(self.gateway())
-        strict = self.connect(self.gateway("--strict-scripts"))
+        client = self.connect(self.gateway("--strict-scripts=false"))
+        strict = self.connect(self.gateway())
         for node in nodes:
             for scan in self.open_scans(client, node):
                 found = scan.finish(in_script(client), in_script(strict), client.call)

@@ -64,7 +64,9 @@ class PlannedChangeTest(GatewayCase):
         self.agent_flags = "--keep-on-restart" if rf == 1 else ""
         fleet.bootstrap(fleet.add(REDIS, servers, self.agent_flags), {})
         # A request can meet several pauses in a row.
-        self.gateways = [self.gateway("--request-timeout 1m") for _ in range(2)]
+        self.gateways = [
+            self.gateway("--request-timeout 1m --strict-multi=false") for _ in range(2)
+        ]
         self.clients = [self.connect(gateway) for gateway in self.gateways]
         plain = Connection(self.processes.start_redis(REDIS))
         self.plain = self.enterContext(closing(plain))

@@ -21,6 +21,7 @@ TYPES = {
     "XADD {} 1 a b": "XRANGE {} - +",
 }
 DEADLINE = int(time.time() + 9_000) * 1_000
+SPLIT = "--strict-multi=false"
 RECORDS = "annulus:renames"
 # What the manual of 0.3.0 asks for.
 ACL = """
@@ -61,7 +62,7 @@ class RenameTest(GatewayCase):
         fleet.bootstrap(nodes, {})
 
     def setUp(self) -> None:
-        self.proxy = self.gateway("--max-message 2MiB --request-timeout 1m")
+        self.proxy = self.gateway(f"{SPLIT} --max-message 2MiB --request-timeout 1m")
         self.client = self.connect(self.proxy)
         self.old, self.new = self.key_on("n1"), self.key_on("n2")
         self.client.call("MSET", self.old, "old", self.new, "new")
@@ -123,12 +124,12 @@ class RenameTest(GatewayCase):
         _, queued, result = self.client.pipeline([["MULTI"], rename, ["EXEC"]])
         self.assert_error(queued, "CROSSSLOT")
         self.assert_error(result, "EXECABORT")
-        strict = self.connect(self.gateway("--strict-multi"))
-        self.assert_error(strict.call(*rename), "CROSSSLOT")
+        strict = self.connect(self.gateway())
+        self.assert_error(strict.call(*rename), f"CROSSSLOT .*{SPLIT}")
         self.assertEqual(self.values(), ["old", "new"])
 
     def test_near_cache_forgets_both_names(self) -> None:
-        gateway = self.gateway("--near-cache 10s")
+        gateway = self.gateway(f"{SPLIT} --near-cache 10s")
         client, reads = self.connect(gateway), [("GET", self.old), ("GET", self.new)]
         hits = "near_cache_hits_total"
         wait_until("hits", lambda: client.pipeline(reads * 20) and gateway.metric(hits))
@@ -176,7 +177,8 @@ class RenameTest(GatewayCase):
                 )
 
         allow(ACL.split())
-        client = self.connect(self.gateway("--server-url redis://app:secret@{service}"))
+        login = "--server-url redis://app:secret@{service}"
+        client = self.connect(self.gateway(f"{SPLIT} {login}"))
         self.client.call("PEXPIREAT", self.old, DEADLINE)
         self.assert_error(client.call("RENAME", self.old, self.new), "NOPERM")
         allow(["+rename"])
@@ -193,7 +195,7 @@ class RenameTest(GatewayCase):
         self.assertEqual(self.fleet.servers["n1"].hlen(RECORDS), 1)
 
     def test_rename_outlasts_its_client_and_delays_a_stop(self) -> None:
-        gateway = self.gateway("--request-timeout 1m")
+        gateway = self.gateway(f"{SPLIT} --request-timeout 1m")
         client = self.connect(gateway)
         with held_before_deletion(self.fleet, client, self.old, self.new):
             client.close()
@@ -208,7 +210,7 @@ class KilledGatewayTest(GatewayCase):
         fleet = self.start_fleet()
         fleet.bootstrap(fleet.add(REDIS, 2), {})
         source, target = fleet.servers["n1"], fleet.servers["n2"]
-        gateway = self.gateway("--request-timeout 1m")
+        gateway = self.gateway(f"{SPLIT} --request-timeout 1m")
         client, old, new = self.connect(gateway), self.key_on("n1"), self.key_on("n2")
         client.call("SET", new, "value")
         self.assertEqual(client.call("RENAME", new, old), "OK")
@@ -231,7 +233,7 @@ class KilledGatewayTest(GatewayCase):
 class MovingRenameTest(GatewayCase):
     def test_renames_survive_a_switch_and_a_rollback(self) -> None:
         bootstrap(self.start_fleet(), servers=1)
-        client, indexes = self.connect(self.gateway()), range(60)
+        client, indexes = self.connect(self.gateway(SPLIT)), range(60)
         client.pipeline([("SET", f"a:{i}", i, "PXAT", DEADLINE) for i in indexes])
 
         def rename(old: str, new: str) -> None:

@@ -1,4 +1,4 @@
-"""With `--strict-scripts`, a script uses only its declared keys, on each kind of server."""
+"""A script uses only its declared keys, on each kind of server."""
 
 from contextlib import closing
 from hashlib import sha1
@@ -72,7 +72,7 @@ class StrictScriptsTest(GatewayCase):
         fleet.bootstrap([fleet.add(it, 1)[0] for it in SERVERS.values()], {})
 
     def setUp(self) -> None:
-        self.client = self.connect(self.gateway("--strict-scripts"))
+        self.client = self.connect(self.gateway())
 
     def arguments(self, node: str) -> list[Word]:
         """Returns two declared keys, and an argument that names a third in their slot."""
@@ -128,12 +128,13 @@ class StrictScriptsTest(GatewayCase):
                 place = f"script: {digest}, on @user_script:3.$"
                 self.assert_error(self.eval(node, script), f"WRONGTYPE [^:]* {place}")
 
-    def test_only_the_flag_or_its_setting_makes_scripts_strict(self) -> None:
-        (self.processes.directory / "strict.toml").write_text("strict_scripts = true")
-        script = "return redis.call('EXISTS', ARGV[1])"
-        self.client = self.connect(self.gateway("--config strict.toml"))
-        self.assert_error(self.eval("n1", script), REFUSED)
-        self.client = self.connect(self.gateway())
+    def test_refusal_names_the_opt_out_that_allows_undeclared_keys(self) -> None:
+        script, opt_out = (
+            "return redis.call('EXISTS', ARGV[1])",
+            "--strict-scripts=false",
+        )
+        self.assert_error(self.eval("n1", script), f"{REFUSED}.* {opt_out} ")
+        self.client = self.connect(self.gateway(opt_out))
         self.assertEqual(self.eval("n1", script), 0)
 
     def test_old_acl_suffices_and_a_narrower_one_fails_closed(self) -> None:
@@ -145,7 +146,7 @@ class StrictScriptsTest(GatewayCase):
                     self.assertEqual(reply, "OK")
 
         set_user(f"on >secret ~* +incr {ACL}")
-        flags = "--strict-scripts --server-url redis://app:secret@{service}"
+        flags = "--server-url redis://app:secret@{service}"
         self.client = self.connect(self.gateway(flags))
         script = "return redis.call('INCR', KEYS[1])"
         self.assertEqual([self.eval(node, script) for node in SERVERS], [1, 1, 1])

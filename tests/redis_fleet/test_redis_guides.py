@@ -37,7 +37,7 @@ class GuidesTest(unittest.TestCase):
         self.processes = self.enterContext(Processes())
         self.fleet = Fleet(self.processes, 14, 1, "--hash-tags")
         self.fleet.bootstrap(self.fleet.add(REDIS, 3), {})
-        self.gateway = Gateway(self.fleet, "--strict-scripts")
+        self.gateway = Gateway(self.fleet)
         self.gateway.wait_until_ready()
         self.client = self.enterContext(closing(Connection(self.gateway.port)))
 

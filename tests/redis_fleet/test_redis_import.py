@@ -60,7 +60,7 @@ class ImportTest(TlsCase):
         fleet.bootstrap(fleet.add(REDIS, 2), {})
 
     def setUp(self) -> None:
-        self.to = self.gateway("--strict-scripts --max-message 2MiB")
+        self.to = self.gateway("--max-message 2MiB")
         self.new = self.connect(self.to)
         self.assertEqual(self.new.call("FLUSHDB"), "OK")
         self.start_pool(REDIS)
@@ -199,6 +199,11 @@ class ImportTest(TlsCase):
             ),
             "ANNULUS_IMPORT_TO": f"rediss://:secret@{HOST}:{to.port}",
         }
+        # These users may run no scripts.
+        importer = Importer(self.processes, flags, env)
+        importer.result(REFUSED)
+        self.assertIn("--accept", importer.log())
+        flags += "--accept"
         for name, url in env.items():
             wrong = {**env, name: url.replace("secret", "mistaken")}
             importer = Importer(self.processes, flags, wrong)
