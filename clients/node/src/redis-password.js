@@ -7,7 +7,8 @@ import { ExposedPassword } from './redis-errors.js';
 
 /** Whether connections must stay on this host. @param {Required<import('../redis.js').RedisCacheOptions>} options */
 export function isConfined({ redis: { password, tls }, insecureSecrets }) {
-  const verifies = tls?.rejectUnauthorized ?? process.env.NODE_TLS_REJECT_UNAUTHORIZED !== '0';
+  const chosen = typeof tls === 'string' ? undefined : tls?.rejectUnauthorized;
+  const verifies = chosen ?? process.env.NODE_TLS_REJECT_UNAUTHORIZED !== '0';
   return Boolean(password) && !insecureSecrets && !(tls && verifies);
 }
 
