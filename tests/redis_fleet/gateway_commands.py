@@ -57,6 +57,11 @@ COMMANDS = [
 TYPES = ("string", "list", "hash", "set", "zset", "geo", "stream")
 
 
+def comparable(reply: bytes) -> bytes:
+    """Drops a script error's line, which the gateway's wrapper cannot learn after a tail call."""
+    return reply.replace(b"@user_script:1.", b"@user_script.")
+
+
 class Generator:
     def __init__(self, seed: int) -> None:
         self._random = random.Random(seed)

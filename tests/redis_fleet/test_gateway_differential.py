@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 from annulus.messages import COPYING, SWITCHED
-from gateway_commands import SCRIPTS, SEED, Generator
+from gateway_commands import SCRIPTS, SEED, Generator, comparable
 from harness.fleet import REDIS, REDIS_8, VALKEY
 from harness.gateway_case import GatewayCase
 from harness.gateway_move import BALLAST, Move, bootstrap, current_step
@@ -85,7 +85,7 @@ class DifferentialTest(GatewayCase):
         for connection in pair:
             connection.send(commands)
         for index, command in enumerate(commands):
-            found, expected = (connection.read_raw() for connection in pair)
+            found, expected = (comparable(connection.read_raw()) for connection in pair)
             # The gateway answers NOSCRIPT itself, with advice that Valkey leaves out.
             if expected not in (found, found.replace(b" Please use EVAL.", b"")):
                 self.differences.append(

@@ -12,7 +12,7 @@ from functools import partial
 
 import pytest
 from annulus.messages import SWITCHED
-from gateway_commands import SCRIPTS, SEED, Generator
+from gateway_commands import SCRIPTS, SEED, Generator, comparable
 from gateway_ledger import Ledger
 from harness.fleet import REDIS, RING
 from harness.gateway_case import GatewayCase, frozen
@@ -133,7 +133,9 @@ class PlannedChangeTest(GatewayCase):
             for connection in pair:
                 connection.send(commands)
             for command in commands:
-                found, expected = (connection.read_raw() for connection in pair)
+                found, expected = (
+                    comparable(connection.read_raw()) for connection in pair
+                )
                 if found != expected:
                     self.differences.append(
                         f"{command!r:.80} got {found!r:.200}, not {expected!r:.80}, in"
