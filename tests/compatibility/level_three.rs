@@ -4,9 +4,10 @@ use std::{collections::BTreeMap, fs::File, io};
 
 use annulus_kv::KvClient;
 use annulus_ring::Endpoint;
-use annulus_sidecar::middleware::Ownership;
+use annulus_sidecar::middleware::{Options, Ownership};
 use annulus_tests::{
     cluster::{CHANGE_TIMEOUT, STARTUP_TIMEOUT, json_u64},
+    process::HOOK_SECRET,
     wait::{until, until_true},
 };
 use flate2::read::GzDecoder;
@@ -171,7 +172,9 @@ async fn an_exclusive_ring_killed_between_two_batches_keeps_its_terms_and_finish
 async fn start_service() -> (String, Ownership<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let ownership = Ownership::new(Endpoint::new(address.clone()).unwrap(), ());
+    let mut options = Options::default();
+    options.hook_secret = Some(HOOK_SECRET.to_owned());
+    let ownership = Ownership::with_options(Endpoint::new(address.clone()).unwrap(), (), options);
     let app = axum::Router::new().layer(ownership.layer(|_| None));
     tokio::spawn(axum::serve(listener, app).into_future());
     (address, ownership)

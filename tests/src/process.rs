@@ -16,6 +16,8 @@ use tokio::{
     time::timeout,
 };
 
+/// The `ANNULUS_HOOK_SECRET` of every child, which a sidecar's service needs too.
+pub const HOOK_SECRET: &str = "test-hook-secret";
 /// How long a child may take to exit once its pipe is closed.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 /// The unit of CPU times in `/proc/PID/stat`: `USER_HZ`, which is 100 on current Linux systems.
@@ -104,6 +106,7 @@ impl Process {
             .args(line)
             .args(&self.args)
             .arg("--until-stdin-closes")
+            .env("ANNULUS_HOOK_SECRET", HOOK_SECRET)
             .stdin(Stdio::piped())
             .stdout(log)
             .stderr(both)

@@ -25,7 +25,7 @@ use tokio::{
 };
 use tower::{Service, ServiceExt};
 
-use crate::Error;
+use crate::{Error, secret};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shorter than servers keep a connection, so that no request is sent on one that is being closed.
@@ -51,6 +51,8 @@ pub(super) struct Connector {
     /// Overrides a request's URI, so that gRPC calls keep their `:authority`.
     address: Option<Uri>,
     tls: Option<TlsConnector>,
+    /// Whether a connection to another host fails.
+    is_local_only: bool,
 }
 
 impl Connector {
@@ -63,6 +65,9 @@ impl Connector {
         connector.set_keepalive_interval(Some(KEEPALIVE));
         connector.set_keepalive_retries(Some(3));
         let tcp = connector.oneshot(address.clone()).await?.into_inner();
+        if self.is_local_only && !annulus_util::is_own_address(tcp.peer_addr()?.ip()) {
+            return Err(secret::PLAINTEXT.into());
+        }
         let Some(tls) = self.tls else {
             return Ok(TokioIo::new(Box::new(tcp)));
         };
@@ -100,11 +105,36 @@ where
         config.alpn_protocols = vec![Vec::from(if is_http2 { "h2" } else { "http/1.1" })];
         TlsConnector::from(Arc::new(config))
     });
+    let connector = Connector {
+        address,
+        tls,
+        is_local_only: false,
+    };
+    pool(connector, is_http2)
+}
+
+/// A plaintext HTTP/1.1 pool that reaches only this host.
+pub(super) fn local_client<B>() -> Client<Connector, B>
+where
+    B: http_body::Body<Data: Send> + Send,
+{
+    let connector = Connector {
+        address: None,
+        tls: None,
+        is_local_only: true,
+    };
+    pool(connector, false)
+}
+
+fn pool<B>(connector: Connector, is_http2: bool) -> Client<Connector, B>
+where
+    B: http_body::Body<Data: Send> + Send,
+{
     Builder::new(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
         .pool_idle_timeout(IDLE_TIMEOUT)
         .http1_max_headers(MAX_HEADERS)
         .http2_max_header_list_size(MAX_HEADER_BYTES)
         .http2_only(is_http2)
-        .build(Connector { address, tls })
+        .build(connector)
 }

@@ -15,6 +15,7 @@ use futures::{
 use http::{Method, Request, Response, StatusCode, request::Parts};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
+use hyper::upgrade::OnUpgrade;
 use tonic::body::Body;
 use tower::{Layer, ServiceExt};
 use tracing::Instrument;
@@ -26,13 +27,13 @@ use super::{
     forward::origin_of,
     peers::MAX_REASON_BYTES,
     respond::{Protocol, response, text},
-    stop::is_long_lived,
+    stop::{is_long_lived, is_websocket},
     upgrade::Upgrade,
 };
 use crate::{Error, protocol::Call, secret};
 
 const MAX_HOOK_BYTES: usize = 8 << 20;
-const WRONG_SECRET: &str = "the hook secret is missing or wrong; give the sidecars and the services the same ANNULUS_HOOK_SECRET";
+const NO_GRACE: &str = "a WebSocket with a key needs a connection grace; set `Options::grace`";
 
 type KeyFn = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 
@@ -50,8 +51,8 @@ pub struct OwnershipService<S, I> {
 
 impl<S: State> Ownership<S> {
     /// A layer for an axum router or a tonic server, which must accept HTTP/1.1 for the hooks.
-    /// A request for which `key` returns `None` bypasses it. The hooks require `ANNULUS_HOOK_SECRET` if
-    /// that is set. Otherwise any caller can use them.
+    /// A request for which `key` returns `None` bypasses it. The hooks require `ANNULUS_HOOK_SECRET`, and
+    /// refuse every call if that is not set.
     ///
     /// A handler finds its slot and fencing token in the request extension `Arc<Permit>`; see [`Permit`].
     /// It runs to its end even if the client leaves. A handover waits for the handler, for a streamed
@@ -83,9 +84,7 @@ impl<S: State> Ownership<S> {
         body: Body,
     ) -> Result<Response<Body>, Error> {
         let secret = head.headers.get(secret::HEADER);
-        if !self.inner.secrets.accepts(secret) {
-            return Err(rejection(StatusCode::FORBIDDEN, WRONG_SECRET));
-        }
+        self.inner.secrets.check(secret)?;
         if head.method != Method::POST {
             return Err(rejection(StatusCode::METHOD_NOT_ALLOWED, "hooks need POST"));
         }
@@ -147,6 +146,11 @@ impl<S: State> OwnershipLayer<S> {
             let response = inner.oneshot(Request::from_parts(head, body)).await?;
             return Ok(response.map(Body::new));
         };
+        let is_closable = ownership.inner.grace.is_some();
+        if !is_closable && is_websocket(&head.headers) {
+            tracing::warn!(path = head.uri.path(), "{NO_GRACE}");
+            return Ok(text(StatusCode::FORBIDDEN, NO_GRACE.to_owned()));
+        }
         let protocol = Protocol::of(&head);
         let origin = origin_of(&head.headers);
         let admission = match ownership.admit_now(&key, origin) {
@@ -166,7 +170,6 @@ impl<S: State> OwnershipLayer<S> {
         };
         match admission {
             Admission::Local(permit) => {
-                let is_closable = ownership.inner.grace.is_some();
                 if is_closable && is_long_lived(&head.headers) {
                     let mut table = ownership.inner.table.lock();
                     table
@@ -174,11 +177,7 @@ impl<S: State> OwnershipLayer<S> {
                         .flights
                         .mark_long_lived(permit.id);
                 }
-                let response = run(inner, head, body, Arc::new(permit), is_closable).await?;
-                if !is_closable && response.status() == StatusCode::SWITCHING_PROTOCOLS {
-                    ownership.inner.table.lock().has_unchecked_websockets = true;
-                }
-                Ok(response)
+                run(inner, head, body, Arc::new(permit), is_closable).await
             }
             Admission::Refused(reason) => Ok(protocol.refused(reason)),
             Admission::Forward { to, origin } => {
@@ -215,6 +214,9 @@ where
         if let Some(taken) = body::take(&mut body) {
             body::give_back(Cuttable::wrap(taken, permit.closed()), &mut body);
         }
+    } else {
+        // No other protocol may take the connection over either, because its writes would not be checked.
+        head.extensions.remove::<OnUpgrade>();
     }
     head.extensions.insert(Arc::clone(&permit));
     let handler = inner.oneshot(Request::from_parts(head, body));

@@ -100,12 +100,16 @@ pub struct Options {
     /// The transport for copies from other nodes. Default: HTTP/1.1.
     pub peers: Option<Arc<dyn Peers>>,
     /// Turns on the routing of WebSockets and other upgrades, and the closing of requests: this long after
-    /// [`Permit::leaving`], or at once if the slot or the lease is lost. Default: off.
+    /// [`Permit::leaving`], or at once if the slot or the lease is lost. Default: off, so a WebSocket with a key
+    /// is refused with 403.
     pub grace: Option<Duration>,
     /// How long a forwarded request may wait for its response to start. Default: until the owner is marked down.
     pub forward_timeout: Option<Duration>,
-    /// TLS for forwarding and copies. A peer's certificate must name the host of its address. Default: plaintext.
+    /// TLS for forwarding and copies. A peer's certificate must name the host of its address. Default: plaintext,
+    /// in which a copy from another host needs `ANNULUS_INSECURE_SECRETS=1`.
     pub tls: Option<Arc<rustls::ClientConfig>>,
+    /// The secrets of which a hook needs one, separated by commas. Default: `ANNULUS_HOOK_SECRET`.
+    pub hook_secret: Option<String>,
 }
 
 impl Default for Options {
@@ -118,6 +122,7 @@ impl Default for Options {
             grace: None,
             forward_timeout: None,
             tls: None,
+            hook_secret: None,
         }
     }
 }
@@ -153,9 +158,11 @@ struct Inner<S> {
     peers: Arc<dyn Peers>,
     /// Whether other nodes are known to reach `address` over TCP.
     uses_tcp: bool,
+    /// Whether copies from other hosts fail, because they would carry the secret in plaintext.
+    is_local_only: bool,
     table: Arc<SharedTable>,
     lines: Arc<line::Lines>,
-    secrets: secret::Required,
+    secrets: secret::Secrets,
     /// Held during every import and deletion, so that `attach` can wait for them.
     writing: tokio::sync::Mutex<()>,
 }
@@ -190,9 +197,10 @@ impl<S: State> Ownership<S> {
         };
         let forwarder = Forwarder::new(&options);
         let uses_tcp = options.peers.is_none();
+        let is_local_only = uses_tcp && options.tls.is_none() && !secret::allows_plaintext();
         let peers: Arc<dyn Peers> = match options.peers {
             Some(peers) => peers,
-            None => Arc::new(HttpPeers::new(&base, options.tls.as_deref())),
+            None => Arc::new(HttpPeers::new(&base, options.tls.as_deref(), is_local_only)),
         };
         let random = || format!("{:032x}", rand::random::<u128>());
         let inner = Arc::new(Inner {
@@ -205,9 +213,10 @@ impl<S: State> Ownership<S> {
             forwarder,
             peers,
             uses_tcp,
+            is_local_only,
             table: Arc::default(),
             lines: Arc::default(),
-            secrets: secret::Required::from_environment(),
+            secrets: secret::Secrets::load(options.hook_secret.as_deref()),
             writing: tokio::sync::Mutex::new(()),
         });
         Self { inner }
@@ -261,7 +270,12 @@ impl<S: State> Ownership<S> {
     }
 
     pub async fn local_hook(&self, call: Call) -> Result<Reply, Error> {
-        self.hook(call, secret::sent()?).await
+        let secret = self.inner.secrets.sent()?;
+        // A service whose peers could never copy from it must not take slots.
+        if self.inner.uses_tcp {
+            self.inner.secrets.check(secret.as_ref())?;
+        }
+        self.hook(call, secret).await
     }
 }
 

@@ -36,13 +36,21 @@ pub trait Peers: Send + Sync + 'static {
 pub(super) struct HttpPeers {
     path: String,
     client: Client<Connector, Full<Bytes>>,
+    /// For a transfer that carries a secret.
+    secret_client: Client<Connector, Full<Bytes>>,
 }
 
 impl HttpPeers {
-    pub(super) fn new(base: &str, tls: Option<&ClientConfig>) -> Self {
+    pub(super) fn new(base: &str, tls: Option<&ClientConfig>, is_local_only: bool) -> Self {
+        let client = connect::client(None, tls, false);
         Self {
             path: format!("{base}export"),
-            client: connect::client(None, tls, false),
+            secret_client: if is_local_only {
+                connect::local_client()
+            } else {
+                client.clone()
+            },
+            client,
         }
     }
 
@@ -53,11 +61,13 @@ impl HttpPeers {
     ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
         let mut head = Request::post(format!("http://{source}{}", self.path))
             .header(CONTENT_TYPE, "application/json");
+        let mut client = &self.client;
         if let Ok(Some(secret)) = SECRET.try_with(Clone::clone) {
+            client = &self.secret_client;
             head = head.header(secret::HEADER, secret);
         }
         let request = head.body(Full::new(request))?;
-        let response = self.client.request(request).await;
+        let response = client.request(request).await;
         let response = response.map_err(|error| explain(&self.path, &error))?;
         let (head, body) = response.into_parts();
         if head.status != StatusCode::OK {

@@ -287,6 +287,10 @@ pub struct Reply {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[doc(hidden)]
     pub guarded: bool,
+    /// `lease`: the service cannot copy from another host, because the secret would travel in plaintext.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[doc(hidden)]
+    pub local_only: bool,
     /// `lease`: the service has accepted a WebSocket with a key, although it has no grace.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[doc(hidden)]

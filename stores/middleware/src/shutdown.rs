@@ -18,7 +18,7 @@ impl<S: State> Ownership<S> {
     /// Call it on SIGTERM, keep serving until it returns, and then stop the server. 25 s fit a grace period of 30 s.
     ///
     /// # Errors
-    /// Slots are left at the timeout, or the sidecar cannot drain, as without `--drain-on-exit`.
+    /// Slots are left at the timeout, or the sidecar cannot drain.
     pub async fn shutdown(&self, timeout: Duration) -> Result<(), Error> {
         let deadline = now().saturating_add(timeout);
         self.inner.table.lock().shutdown = Some((Instant::now(), timeout));

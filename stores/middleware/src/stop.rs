@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use http::{
-    HeaderMap,
+    HeaderMap, HeaderName,
     header::{ACCEPT, UPGRADE},
 };
 
@@ -40,12 +40,16 @@ impl Stop {
 
 /// Whether a request opens a WebSocket or an event stream, which does not end by itself.
 pub(super) fn is_long_lived(headers: &HeaderMap) -> bool {
-    let has = |name, value: &[u8]| {
-        headers
-            .get(name)
-            .is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(value))
-    };
-    has(UPGRADE, b"websocket") || has(ACCEPT, b"text/event-stream")
+    is_websocket(headers) || has(headers, &ACCEPT, b"text/event-stream")
+}
+
+pub(super) fn is_websocket(headers: &HeaderMap) -> bool {
+    has(headers, &UPGRADE, b"websocket")
+}
+
+fn has(headers: &HeaderMap, name: &HeaderName, value: &[u8]) -> bool {
+    let found = headers.get(name);
+    found.is_some_and(|found| found.as_bytes().eq_ignore_ascii_case(value))
 }
 
 #[cfg(test)]

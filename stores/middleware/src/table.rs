@@ -141,7 +141,6 @@ pub(super) struct Table {
     pub(super) problem: Option<(String, Duration)>,
     /// When the shutdown call began, and its timeout.
     pub(super) shutdown: Option<(Instant, Duration)>,
-    pub(super) has_unchecked_websockets: bool,
     pub(super) drained: Option<Drained>,
     /// On the clock of [`now`].
     pub(super) last_lease_call: Option<Duration>,

@@ -21,7 +21,7 @@ use tonic_health::pb::{
 use tracing::warn;
 
 use crate::{
-    Batch, Error, Service, SlotRates, Source, Usage,
+    Batch, Error, Service, SlotRates, Source, Usage, host,
     protocol::{Call, Reply},
     secret,
 };
@@ -52,6 +52,11 @@ pub enum RemoteError {
     /// The secret cannot be sent as a header.
     #[error("ANNULUS_HOOK_SECRET has a control character")]
     Secret,
+    /// The hooks are on another host, and [`Remote::with_insecure_secrets`] was not called.
+    #[error(
+        "the hook secret would go to {0}, another host, in plaintext; run the sidecar beside its service, or pass --insecure-secrets"
+    )]
+    Plaintext(String),
 }
 
 /// A kind of health check.
@@ -88,6 +93,8 @@ pub struct Remote {
     check: Check,
     hooks: Option<(String, Duration)>,
     secret: Option<HeaderValue>,
+    /// The `HOST:PORT` of the hooks, if the secret may go there only as long as that is on this host.
+    local_hooks: Option<String>,
     http: Client<HttpConnector, Full<Bytes>>,
     /// The load reported in the headers of the last successful check.
     usage: watch::Sender<Usage>,
@@ -112,6 +119,7 @@ impl Remote {
             check,
             hooks: None,
             secret: None,
+            local_hooks: None,
             http,
             usage: watch::Sender::default(),
             slot_rates: watch::Sender::default(),
@@ -119,7 +127,7 @@ impl Remote {
     }
 
     /// Posts the hooks under `base`, which is a URL or a path on the service. They carry the first secret in
-    /// `ANNULUS_HOOK_SECRET`, if that is set.
+    /// `ANNULUS_HOOK_SECRET`, if that is set. They then fail if `base` is on another host.
     ///
     /// # Errors
     /// `base` or the secret is invalid.
@@ -128,9 +136,38 @@ impl Remote {
         if base.query().is_some() {
             return Err(RemoteError::Query);
         }
-        self.secret = secret::sent().map_err(|_| RemoteError::Secret)?;
+        self.secret = secret::Secrets::load(None)
+            .sent()
+            .map_err(|_| RemoteError::Secret)?;
+        let (host, port) = (
+            base.host().unwrap_or_default(),
+            base.port_u16().unwrap_or(80),
+        );
+        self.local_hooks = self.secret.as_ref().map(|_| format!("{host}:{port}"));
         self.hooks = Some((base.to_string().trim_end_matches('/').to_owned(), timeout));
         Ok(self)
+    }
+
+    /// Lets the hooks carry their secret to another host. Call it after [`Self::with_hooks`].
+    #[must_use]
+    pub fn with_insecure_secrets(mut self) -> Self {
+        self.local_hooks = None;
+        self
+    }
+
+    /// Checks where the secret would go. Each hook does so again, because a name may resolve only later.
+    ///
+    /// # Errors
+    /// [`RemoteError::Plaintext`], or the failure to resolve the host of the hooks.
+    pub async fn check_destination(&self) -> Result<(), Error> {
+        let Some(address) = &self.local_hooks else {
+            return Ok(());
+        };
+        match host::is_elsewhere(address).await {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(RemoteError::Plaintext(address.clone()).into()),
+            Err(error) => Err(explain(address, &error).into()),
+        }
     }
 
     async fn send(&self, request: Request<Full<Bytes>>) -> Result<(HeaderMap, Vec<u8>), Error> {
@@ -179,7 +216,11 @@ impl Remote {
             request = request.header(secret::HEADER, secret);
         }
         let request = request.body(body.into())?;
-        let response = tokio::time::timeout(*timeout, self.send(request)).await;
+        let call = async {
+            self.check_destination().await?;
+            self.send(request).await
+        };
+        let response = tokio::time::timeout(*timeout, call).await;
         Ok(response
             .map_err(|_| format!("no response within {timeout:?}"))??
             .1)

@@ -11,8 +11,8 @@ use tokio::{io::AsyncReadExt, net::TcpListener, sync::Notify};
 use tonic::transport::{Server, server::TcpIncoming};
 use tower::ServiceExt;
 
-use super::{KEY, Node, is_blocked};
-use crate::Permit;
+use super::{KEY, Node, SECRET, is_blocked};
+use crate::{Options, Ownership, Permit, protocol::Call, secret};
 
 fn key(head: &Parts) -> Option<Vec<u8>> {
     (head.uri.path() != "/free").then(|| KEY.to_vec())
@@ -43,6 +43,7 @@ async fn listen() -> (TcpListener, String) {
 fn request(path: &str, body: &str) -> Request<Body> {
     let request = Request::post(path)
         .header("host", "shop")
+        .header(secret::HEADER, SECRET)
         .header("connection", "x-hop")
         .header("x-hop", "1");
     request.body(Body::from(body.to_owned())).unwrap()
@@ -86,6 +87,41 @@ async fn requests_and_slots_reach_another_node_over_http() {
         assert_eq!(head.status, status, "{path}");
     }
     assert_eq!(b.get(), "one");
+}
+
+#[tokio::test]
+async fn a_service_without_a_secret_refuses_hooks_over_http_and_from_an_embedded_sidecar() {
+    let options = Options {
+        hook_secret: Some(" ,".to_owned()),
+        ..Options::default()
+    };
+    let ownership = Ownership::with_options("service.invalid:1".parse().unwrap(), (), options);
+    let app = Router::new().layer(ownership.layer(key));
+    for sent in [None, Some(""), Some(SECRET)] {
+        let mut request = Request::post("/annulus/export");
+        if let Some(sent) = sent {
+            request = request.header(secret::HEADER, sent);
+        }
+        let (head, _) = send(&app, request.body(Body::empty()).unwrap()).await;
+        assert_eq!(head.status, 403, "{sent:?}");
+    }
+    let lease = Call::Lease(crate::protocol::Lease::default());
+    let error = ownership.local_hook(lease).await.unwrap_err();
+    assert!(error.to_string().contains("no hook secret"), "{error}");
+}
+
+#[tokio::test]
+async fn a_websocket_with_a_key_is_refused_without_a_grace_but_an_offer_of_http2_is_not() {
+    let app = app(&Node::owner().await);
+    for (path, upgrade, status) in [
+        ("/x", "WebSocket", 403_u16),
+        ("/x", "h2c", 200),
+        ("/free", "websocket", 200),
+    ] {
+        let request = Request::post(path).header("upgrade", upgrade);
+        let (head, _) = send(&app, request.body(Body::empty()).unwrap()).await;
+        assert_eq!(head.status, status, "{path} {upgrade}");
+    }
 }
 
 #[tokio::test]

@@ -26,6 +26,7 @@ use crate::{
 };
 
 const KEY: &[u8] = b"key";
+const SECRET: &str = "test-secret";
 const SLOT_BITS: u8 = 7;
 const TERM: u64 = 5;
 
@@ -94,6 +95,7 @@ impl Node {
         let options = Options {
             instance: Some(name.to_owned()),
             peers: source.map(|node| Arc::new(Direct(node.ownership.clone())) as Arc<dyn Peers>),
+            hook_secret: Some(SECRET.to_owned()),
             ..Options::default()
         };
         let address = Endpoint::new("service.invalid:1").unwrap();

@@ -12,7 +12,7 @@ use annulus_tests::{
     cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, Setup},
     command::CommandOutput,
     ports,
-    process::Process,
+    process::{HOOK_SECRET, Process},
     records::{self, Record},
     wait::{until, until_true},
 };
@@ -134,6 +134,7 @@ impl Ring {
             let service = Command::new(service[0])
                 .args(&service[1..])
                 .arg(&port)
+                .env("ANNULUS_HOOK_SECRET", HOOK_SECRET)
                 .current_dir(self.cluster.dir())
                 .stdout(Stdio::null())
                 .stderr(Stdio::null())

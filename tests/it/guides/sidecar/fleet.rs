@@ -11,7 +11,7 @@ use annulus_tests::{
     cluster::{Cluster, STARTUP_TIMEOUT},
     command::CommandOutput,
     ports,
-    process::Process,
+    process::{HOOK_SECRET, Process},
     wait::until_true,
 };
 use serde_json::Value;
@@ -80,6 +80,7 @@ impl Node {
     pub fn start_service(&mut self) {
         let service = Command::new("python3")
             .args([EXAMPLE, &self.port.to_string()])
+            .env("ANNULUS_HOOK_SECRET", HOOK_SECRET)
             .stderr(File::create(&self.log).expect("a writable log"))
             .kill_on_drop(true)
             .spawn();
