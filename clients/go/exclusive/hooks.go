@@ -60,10 +60,10 @@ func (s *Service) Hooks() http.Handler {
 
 func (s *Service) serveHook(w http.ResponseWriter, r *http.Request) {
 	var response reply
-	var err error
 	secret := r.Header.Get(headerSecret)
-	if !s.secrets.accept(secret) {
-		http.Error(w, secretRefusal, http.StatusForbidden)
+	err := s.secrets.check(secret)
+	if err != nil {
+		http.Error(w, err.Error(), http.StatusForbidden)
 		return
 	}
 	timeouts := suspendTimeouts(w, r)
@@ -163,10 +163,8 @@ func (s *Service) lease(_ context.Context, c *leaseCall) (reply, error) {
 		id = current.id
 	}
 	response := reply{"instance": s.instance, "session": id, "now_ms": now, "load": s.takeLoad(),
-		"stopping": s.stopping.Load() != nil, "stateless": s.options.Export == nil, "guarded": len(s.secrets) > 0}
-	if s.uncheckedWebSockets.Load() {
-		response["unchecked_websockets"] = true
-	}
+		"stopping": s.stopping.Load() != nil, "stateless": s.options.Export == nil, "guarded": !s.secrets.optional,
+		"local_only": s.localOnly() && !s.secrets.optional}
 	if problem := s.problem(); problem != "" {
 		response["problem"] = problem
 	}

@@ -58,7 +58,7 @@ func TestServiceRefusesHooksBeforeAttach(t *testing.T) {
 	s, _ := New(Options{Prefix: "/hooks/"})
 	for _, hook := range []string{"gained", "export"} {
 		w := httptest.NewRecorder()
-		s.Hooks().ServeHTTP(w, httptest.NewRequest("POST", "/hooks/"+hook, strings.NewReader(`{"slots":[]}`)))
+		s.Hooks().ServeHTTP(w, hookRequest("POST", "/hooks/"+hook, `{"slots":[]}`))
 		equal(t, w.Code, 409)
 	}
 }
@@ -220,7 +220,7 @@ func TestMalformedHooksAreRejected(t *testing.T) {
 		equal(t, n.post("lease", body).Code, 400)
 	}
 	n.want(404, "other", nil)
-	equal(t, n.request("/annulus/lease").status, http.StatusMethodNotAllowed)
+	equal(t, n.request("/annulus/lease", headerSecret, hookSecret).status, http.StatusMethodNotAllowed)
 	n.wantCalls()
 }
 

@@ -3,6 +3,7 @@ package exclusive
 import (
 	"bufio"
 	"context"
+	"errors"
 	"maps"
 	"net"
 	"net/http"
@@ -11,6 +12,8 @@ import (
 	"sync/atomic"
 	"time"
 )
+
+var errNoGrace = errors.New("exclusive: a WebSocket or hijacked connection with a key needs a connection grace; use WithGrace")
 
 // KeyFunc returns a request's key. If it reports false, the request bypasses the middleware.
 // It must leave the body readable from its start, as [PeekJSON] does, because the request may be forwarded.
@@ -30,7 +33,7 @@ func HeaderKey(name string) KeyFunc {
 //
 // A request that was not applied gets 503 with the header Annulus-Refused. One that may have been applied gets 502,
 // or an aborted response if the response had started: every write checks the lease and the slot, and fails with
-// [ErrFenced]. Writes to a hijacked connection are checked only with [WithGrace].
+// [ErrFenced]. Without [WithGrace], a WebSocket with a key gets 403, and no request with a key can be hijacked.
 //
 // A slot cannot move while next runs for it, so end streams when [Leaving] is done.
 func (s *Service) Handler(key KeyFunc, next http.Handler) http.Handler {
@@ -43,6 +46,10 @@ func (s *Service) Handler(key KeyFunc, next http.Handler) http.Handler {
 		k, ok := key(r)
 		if !ok {
 			next.ServeHTTP(w, r)
+			return
+		}
+		if !s.closes && strings.EqualFold(r.Header.Get("Upgrade"), "websocket") {
+			http.Error(w, errNoGrace.Error(), http.StatusForbidden)
 			return
 		}
 		var held serverTimeouts
@@ -174,6 +181,9 @@ func (w *checkedWriter) FlushError() error {
 }
 
 func (w *checkedWriter) Hijack() (net.Conn, *bufio.ReadWriter, error) {
+	if w.admission.closed == nil {
+		return nil, nil, errNoGrace
+	}
 	check := w.admission.Check
 	if w.status != 0 {
 		check = w.start
@@ -186,11 +196,7 @@ func (w *checkedWriter) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 		return nil, nil, err
 	}
 	w.hijacked.Store(true)
-	if w.admission.closed != nil {
-		conn, buffered = newCheckedConn(conn, buffered.Reader, w.admission)
-	} else {
-		w.admission.service.uncheckedWebSockets.Store(true)
-	}
+	conn, buffered = newCheckedConn(conn, buffered.Reader, w.admission)
 	return conn, buffered, nil
 }
 

@@ -111,6 +111,15 @@ func TestLeaseThatEndsDuringARequestGives502(t *testing.T) {
 	}
 }
 
+func TestRequestWithAKeyKeepsItsConnectionWithoutAGrace(t *testing.T) {
+	n := startOwner(t, "n1", func(w http.ResponseWriter, _ *http.Request) {
+		_, _, err := w.(http.Hijacker).Hijack()
+		fmt.Fprint(w, err)
+	})
+	equal(t, n.request("/", "Upgrade", "WebSocket").status, http.StatusForbidden)
+	equal(t, n.request("/", "Upgrade", "h2c").body, errNoGrace.Error())
+}
+
 func TestLeaseThatEndsAfterTheFirstWriteAbortsTheResponse(t *testing.T) {
 	var n *node
 	n = startOwner(t, "n1", func(w http.ResponseWriter, _ *http.Request) {

@@ -9,6 +9,7 @@ import (
 	"maps"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -19,6 +20,21 @@ import (
 )
 
 type fields = map[string]any
+
+const hookSecret = "test-secret"
+
+func TestMain(m *testing.M) {
+	if err := os.Setenv("ANNULUS_HOOK_SECRET", hookSecret); err != nil {
+		panic(err)
+	}
+	m.Run()
+}
+
+func hookRequest(method, path, body string) *http.Request {
+	r := httptest.NewRequest(method, path, strings.NewReader(body))
+	r.Header.Set(headerSecret, hookSecret)
+	return r
+}
 
 // node is a service on a ring of 128 slots, with a manual clock. The test plays its sidecar.
 type node struct {
@@ -102,7 +118,7 @@ func (n *node) body(changes fields) string {
 
 func (n *node) post(hook, body string) *httptest.ResponseRecorder {
 	w := httptest.NewRecorder()
-	n.handler.ServeHTTP(w, httptest.NewRequest("POST", "/annulus/"+hook, strings.NewReader(body)))
+	n.handler.ServeHTTP(w, hookRequest("POST", "/annulus/"+hook, body))
 	return w
 }
 

@@ -12,8 +12,8 @@ type Option func(*Service) error
 // WithGrace lets the middleware close a request that keeps its slot from moving: this long after [Leaving] is done,
 // or at once if the slot or the lease is lost. The handler's context is then canceled, and its reads and writes fail.
 //
-// It also covers hijacked connections, such as WebSockets. Their writes check the lease, and they are in flight until
-// the handler has returned and the application has closed the connection.
+// A request with a key needs it to hijack its connection, as a WebSocket does. The connection's writes check the
+// lease, and it is in flight until the handler has returned and the application has closed it.
 func WithGrace(grace time.Duration) Option {
 	return func(s *Service) error {
 		s.grace, s.closes = grace, true
@@ -31,7 +31,7 @@ func WithForwardTimeout(timeout time.Duration) Option {
 }
 
 // WithTLS makes forwarding and transfers use TLS. A peer's certificate must name the host of its address, unless
-// config has a ServerName.
+// config has a ServerName. Without it, a transfer from another host needs ANNULUS_INSECURE_SECRETS=1.
 func WithTLS(config *tls.Config) Option {
 	return func(s *Service) error {
 		s.tls = config.Clone()

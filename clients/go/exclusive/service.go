@@ -6,8 +6,8 @@
 // exclusivegrpc for gRPC, and [Service.Admit] for other protocols. [Leaving] and [WithGrace] are for long-lived
 // connections, and a [Worker] for work without requests.
 //
-// Run one process, with one Service, per address, and call [Service.Shutdown] on SIGTERM. If the environment has
-// ANNULUS_HOOK_SECRET, the hooks require it. Otherwise any caller can use them.
+// Run one process, with one Service, per address, and call [Service.Shutdown] on SIGTERM. The hooks require the
+// secret in ANNULUS_HOOK_SECRET, and refuse every call if that is not set.
 package exclusive
 
 import (
@@ -58,6 +58,8 @@ type Service struct {
 	tally     tally
 	secrets   secrets
 	lines     lines
+	// secretTransport is for a transfer that carries a secret.
+	secretTransport *http.Transport
 
 	forwardings    forwardings
 	forwardTimeout time.Duration
@@ -67,8 +69,6 @@ type Service struct {
 	// closes is whether requests are closed, after grace.
 	closes bool
 	grace  time.Duration
-	// uncheckedWebSockets is whether a handler has hijacked its connection without a grace.
-	uncheckedWebSockets atomic.Bool
 
 	// leaseMu orders the lease's extensions with its expiry.
 	leaseMu sync.Mutex
@@ -126,6 +126,10 @@ func NewWith(options Options, more ...Option) (*Service, error) {
 		}
 	}
 	s.transport = newTransport(s.TLS())
+	s.secretTransport = s.transport
+	if s.localOnly() {
+		s.secretTransport = newLocalTransport()
+	}
 	s.routes.Store(&routes{})
 	changed := make(chan struct{})
 	s.changed.Store(&changed)

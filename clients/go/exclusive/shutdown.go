@@ -26,7 +26,7 @@ type drainResult struct {
 // Shutdown asks the sidecar to drain this node. It returns when the slots have moved and the ring's soak has ended,
 // or when ctx does. Call it on SIGTERM, keep serving until it returns, and then stop the server.
 //
-// It fails if this node still has slots then, or if the sidecar cannot drain, as without --drain-on-exit.
+// It fails if this node still has slots then, or if the sidecar cannot drain.
 func (s *Service) Shutdown(ctx context.Context) error {
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc

@@ -200,10 +200,12 @@ func (s *Service) requestExport(ctx context.Context, address string, c exportCal
 		return nil, err
 	}
 	request.Header.Set("Content-Type", "application/json")
+	transport := s.transport
 	if origin.secret != "" {
+		transport = s.secretTransport
 		request.Header.Set(headerSecret, origin.secret)
 	}
-	response, err := s.transport.RoundTrip(request)
+	response, err := transport.RoundTrip(request)
 	if err != nil {
 		return nil, err
 	}

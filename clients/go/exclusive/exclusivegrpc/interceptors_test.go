@@ -8,6 +8,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"os"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -22,6 +23,15 @@ import (
 
 	"annulus.invalid/client/exclusive"
 )
+
+const hookSecret = "test-secret"
+
+func TestMain(m *testing.M) {
+	if err := os.Setenv("ANNULUS_HOOK_SECRET", hookSecret); err != nil {
+		panic(err)
+	}
+	m.Run()
+}
 
 // node is a service on a ring of two slots. The test plays its sidecar.
 type node struct {
@@ -73,7 +83,9 @@ func startPair(t *testing.T, key KeyFunc) (front, owner *node) {
 
 func (n *node) hook(name, format string, args ...any) (reply map[string]any) {
 	client := http.Client{Timeout: 5 * time.Second}
-	response, err := client.Post("http://"+n.address+"/annulus/"+name, "application/json", strings.NewReader(fmt.Sprintf(format, args...)))
+	request, _ := http.NewRequest("POST", "http://"+n.address+"/annulus/"+name, strings.NewReader(fmt.Sprintf(format, args...)))
+	request.Header.Set("Annulus-Hook-Secret", hookSecret)
+	response, err := client.Do(request)
 	if err == nil {
 		defer response.Body.Close()
 		err = json.NewDecoder(response.Body).Decode(&reply)
