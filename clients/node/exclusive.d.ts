@@ -24,7 +24,10 @@ export interface ExclusiveOptions<Request extends IncomingMessage = IncomingMess
   abandonMs?: number;
   /** Longest wait of a forwarded request for its response to start. Default 0: until the owner is marked down. */
   forwardTimeoutMs?: number;
-  /** TLS for forwarding and transfers, such as `{ ca }`. A peer's certificate must name the host of its address. */
+  /**
+   * TLS for forwarding and transfers, such as `{ ca }`. A peer's certificate must name the host of its address. Without
+   * it, a transfer from another host needs `ANNULUS_INSECURE_SECRETS=1`.
+   */
   tls?: ConnectionOptions | null;
   /** Runs for each slot that this node owns. */
   worker?: Worker | null;
@@ -65,14 +68,18 @@ export interface Ownership {
   readonly term: bigint;
 }
 
-/** Serves the hooks of an exclusive ring, and admits, holds or forwards requests. Create one per process. */
+/**
+ * Serves the hooks of an exclusive ring, and admits, holds or forwards requests. Create one per process. The hooks
+ * require the secret in `ANNULUS_HOOK_SECRET`, and refuse every call if that is not set.
+ */
 export class Exclusive<Request extends IncomingMessage = IncomingMessage> {
   /** Throws `TypeError` or `RangeError` for an invalid option. */
   constructor(options: ExclusiveOptions<Request> | (Partial<ExclusiveOptions<Request>> & { worker: Worker }));
   /**
    * Routes the server's WebSockets and other upgrades by key, before any of its `upgrade` listeners runs. `key` then
    * also gets plain `node:http` requests. It also closes a request or a connection `graceMs` (default 5,000) after
-   * its slot began to leave, or at once if the slot or the lease is lost.
+   * its slot began to leave, or at once if the slot or the lease is lost. Without this call, an upgrade with a key
+   * gets 403 on any server of the process.
    */
   routeConnections(server: Server, options?: { graceMs?: number }): void;
   /**
@@ -109,7 +116,7 @@ export class Exclusive<Request extends IncomingMessage = IncomingMessage> {
   /**
    * Asks the sidecar to drain this node, and resolves when the slots have moved and the ring's soak has ended. Call it
    * on SIGTERM, and close the server afterward. Rejects if slots are left after `timeoutMs` (default 25,000), or if the
-   * sidecar cannot drain, as without `--drain-on-exit`.
+   * sidecar cannot drain.
    */
   shutdown(options?: { timeoutMs?: number }): Promise<void>;
 }

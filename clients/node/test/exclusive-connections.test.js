@@ -1,6 +1,6 @@
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
-import { createServer, get } from 'node:http';
+import { IncomingMessage, createServer, get } from 'node:http';
 import { test } from 'node:test';
 
 import { Exclusive } from '../src/exclusive/index.js';
@@ -23,10 +23,23 @@ test('routeConnections refuses what is no server, and unknown options', () => {
 
 test('a request with a key that never reaches the middleware gets a warning', async (t) => {
   const { server, address } = await listen(t, (_, response) => response.end());
-  new Exclusive({ key: () => 'k' }).routeConnections(server);
+  new Exclusive({ key: ({ headers }) => headers['x-key'] }).routeConnections(server);
   const warned = once(process, 'warning');
-  get(`http://${address}`, (response) => response.resume());
+  get(`http://${address}`, { headers: { 'x-key': 'k' } }, (response) => response.resume());
   assert.match((await warned)[0].message, /answered before the Annulus middleware/);
+});
+
+test('without routeConnections, an upgrade with a key is refused even as the first request of its server', async (t) => {
+  const exclusive = new Exclusive({ key: (request) => request.get('x-key') });
+  // As an Express application, it has the prototype of its requests.
+  const request = Object.assign(Object.create(IncomingMessage.prototype), { get(name) { return this.headers[name]; } });
+  const { server, address } = await listen(t, Object.assign(exclusive.wrap(() => {}), { request }));
+  server.on('upgrade', (_, socket) => socket.end('HTTP/1.1 204 Accepted\r\n\r\n'));
+  for (const [key, status] of [[{ 'x-key': 'k' }, 403], [{}, 204]]) {
+    const headers = { connection: 'upgrade', upgrade: 'websocket', ...key };
+    const [response] = await once(get(`http://${address}`, { headers, agent: false }), 'response');
+    assert.equal(response.resume().statusCode, status);
+  }
 });
 
 test('a forwarded stream is flushed through middleware that buffers it', async (t) => {

@@ -7,7 +7,7 @@ import { test } from 'node:test';
 import { Exclusive } from 'annulus/exclusive';
 
 import { until } from './common.js';
-import { gate, listen, send, start } from './exclusive-service.js';
+import { HOOK_HEADERS, gate, listen, send, start } from './exclusive-service.js';
 
 test('the middleware does not load gRPC', () => {
   const script = `import 'annulus/exclusive'; import { createRequire } from 'node:module';
@@ -170,7 +170,7 @@ test('a failing callback gives 500, and a failed import is repeated', async (t) 
 test('invalid hook bodies give 400 and change nothing', async (t) => {
   const service = await start(t);
   for (const body of ['', '[]', 'null', `{"pad":"${'x'.repeat(8 << 20)}"}`]) {
-    assert.equal((await send(service.address, { path: '/annulus/lease', body })).status, 400);
+    assert.equal((await send(service.address, { path: '/annulus/lease', headers: HOOK_HEADERS, body })).status, 400);
   }
   const bad = [
     ['gained', [1], { terms: [] }], ['gained', [1], { terms: [5] }], ['lost', [0, 4]], ['prepare', [1]],

@@ -7,7 +7,7 @@ import { test } from 'node:test';
 import { fileURLToPath } from 'node:url';
 
 import { NOBODY, freeEndpoints, until } from './common.js';
-import { gate, listen, send, start } from './exclusive-service.js';
+import { HOOK_HEADERS, gate, listen, send, start } from './exclusive-service.js';
 
 function assertRefused({ status, headers }) {
   assert.deepEqual([status, headers['annulus-refused'], headers['retry-after']], [503, 'unavailable', '1']);
@@ -210,7 +210,7 @@ test('the counter example counts', async (t) => {
   t.after(() => child.kill());
   assert.equal((await until(() => send(address).catch(() => null))).status, 400);
   const post = async (path, options) => JSON.parse((await send(address, { path, ...options })).text);
-  const hook = (name, body) => post(`/annulus/${name}`, { body: JSON.stringify(body) });
+  const hook = (name, body) => post(`/annulus/${name}`, { headers: HOOK_HEADERS, body: JSON.stringify(body) });
   const all = { ring: 'r', node: 'n1', hash: 'xxh3-64', seed: '0', hash_tags: false, slot_bits: 1, slots: [0, 1], terms: ['5', '5'] };
   const { instance, session } = await hook('attach', all);
   await hook('gained', { ...all, session, generation: '1' });

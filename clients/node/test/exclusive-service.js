@@ -8,6 +8,9 @@ import { text } from 'node:stream/consumers';
 import { Exclusive } from 'annulus/exclusive';
 import { TestRing } from 'annulus/testing';
 
+process.env.ANNULUS_HOOK_SECRET = 'test-secret';
+export const HOOK_HEADERS = { 'annulus-hook-secret': process.env.ANNULUS_HOOK_SECRET };
+
 const ring = new TestRing(['n1'], { slotBits: 2 });
 const CANDIDATES = Array.from({ length: 64 }, (_, at) => `k${at}`);
 export const KEYS = [0, 1, 2, 3].map((slot) => CANDIDATES.find((key) => ring.lookup(key).slot === slot));
@@ -56,7 +59,7 @@ export async function start(t, { node = 'n1', slots = [0], leaseMs = 60_000, han
     data,
     exclusive,
     source: { node, service: address },
-    post: (name, body) => send(address, { path: `/annulus/${name}`, body: JSON.stringify(body) }),
+    post: (name, body) => send(address, { path: `/annulus/${name}`, headers: HOOK_HEADERS, body: JSON.stringify(body) }),
     hook(name, slots, fields) {
       const terms = slots.map(() => '5');
       return this.post(name, { ...identity, session: this.session, generation: '1', epoch: '3', slots, terms, ...fields });

@@ -34,7 +34,7 @@ export class Hooks {
   #options;
   #peers;
   #instance = randomUUID();
-  #secrets = new Secrets();
+  #secrets;
   #isStateless;
   #attaches = 0;
   #session = { id: '', ended: new AbortController() };
@@ -60,13 +60,13 @@ export class Hooks {
     this.#state = state;
     this.#options = options;
     this.#peers = peers;
+    this.#secrets = new Secrets(options.tls !== null);
   }
 
   /** @param {string} name @param {IncomingMessage} request @param {ServerResponse} response */
   async serve(name, request, response) {
-    if (!this.#secrets.accept(`${request.headers[SECRET_HEADER] ?? ''}`)) {
-      return reply(response, 403, 'the hook secret is missing or wrong; give the sidecars and the services the same ANNULUS_HOOK_SECRET');
-    }
+    const refusal = this.#secrets.refusal(`${request.headers[SECRET_HEADER] ?? ''}`);
+    if (refusal !== null) return reply(response, 403, refusal);
     const hook = this.#byName.get(name);
     if (!hook) return reply(response, 404, `no hook is called ${name}`);
     if (request.method !== 'POST') return reply(response.setHeader('Allow', 'POST'), 405, 'hooks take POST');
@@ -95,8 +95,8 @@ export class Hooks {
       problem: performance.now() < problem.untilMs ? Buffer.from(problem.text.slice(0, MAX_REASON_BYTES)).toString() : undefined,
       stopping: this.#state.stop !== null,
       stateless: this.#isStateless,
-      unchecked_websockets: this.#state.hasUncheckedWebSockets || undefined,
       guarded: this.#secrets.areRequired,
+      local_only: this.#secrets.areRequired && this.#secrets.areLocalOnly,
     };
   }
 
@@ -202,7 +202,7 @@ export class Hooks {
     // Only the hook's own secret is passed on, so a caller cannot make this service send one that the caller lacks.
     const secret = request.headers[SECRET_HEADER];
     const headers = { 'Content-Type': 'application/json', ...(secret && { [SECRET_HEADER]: secret }) };
-    const options = { path: `${this.#options.prefix}export`, signal: session, headers };
+    const options = { path: `${this.#options.prefix}export`, signal: session, headers, isLocalOnly: Boolean(secret) && this.#secrets.areLocalOnly };
     for (let first = 0; first < slots.length; first += parse.MAX_EXPORT_SLOTS) {
       const batch = slots.slice(first, first + parse.MAX_EXPORT_SLOTS);
       const digests = batch.map((slot) => origins.get(slot)?.digest ?? null);

@@ -18,6 +18,7 @@ import { Peers } from './peers.js';
 import { State, isNewer } from './state.js';
 import { STOP_TIMEOUT_MS, Stop, isLongLived } from './stop.js';
 import { MAX_COST } from './tally.js';
+import { UnroutedUpgrades, routed } from './unrouted.js';
 import { responseFor, runUpgrade } from './upgrade.js';
 
 export { peekJson } from './peek.js';
@@ -60,8 +61,9 @@ export class Exclusive {
   #hooks;
   #state;
   #peers;
-  /** @type {WeakMap<Server, 'routed' | 'watched'>} */
-  #servers = new WeakMap();
+  #unrouted;
+  /** @type {WeakSet<Server>} */
+  #servers = new WeakSet();
   /** @type {WeakMap<IncomingMessage, Admission>} */
   #admitted = new WeakMap();
   /** The requests that reached the middleware. Null once one with a key has not. @type {WeakSet<IncomingMessage> | null} */
@@ -75,6 +77,7 @@ export class Exclusive {
     this.#state = new State(this.#options.worker);
     this.#peers = new Peers(this.#options.tls);
     this.#hooks = new Hooks(this.#state, this.#options, this.#peers, this.#options.export === DEFAULTS.export);
+    this.#unrouted = this.#options.key === DEFAULTS.key ? null : new UnroutedUpgrades((request) => this.#keyOf(request));
   }
 
   /**
@@ -106,8 +109,9 @@ export class Exclusive {
     const { graceMs } = withDefaults({ graceMs: DEFAULT_GRACE_MS }, options);
     needMs('graceMs', graceMs);
     this.#state.graceMs = graceMs;
-    if (this.#servers.get(server) === 'routed') return;
-    this.#servers.set(server, 'routed');
+    if (this.#servers.has(server)) return;
+    this.#servers.add(server);
+    routed.add(server);
     const { emit } = server;
     // A listener could not keep the others from running.
     server.emit = (/** @type {string} */ event, /** @type {any[]} */ ...args) => {
@@ -187,12 +191,12 @@ export class Exclusive {
   /** @param {IncomingMessage} request @param {ServerResponse} response @param {() => unknown} handler */
   async #serve(request, response, handler) {
     this.#seen?.add(request);
+    this.#unrouted?.see(request);
     const { prefix } = this.#options;
     const [path] = urlOf(request).split('?', 1);
     if (path.startsWith(prefix)) {
       needUnreadBody(request);
       suspendTimeout(request);
-      this.#warnOfUpgrades(Reflect.get(request.socket, 'server'));
       return this.#hooks.serve(path.slice(prefix.length), request, response);
     }
     const key = await this.#keyOf(request);
@@ -233,20 +237,6 @@ export class Exclusive {
       this.#seen = null;
       process.emitWarning("a request with a key was answered before the Annulus middleware; give Socket.IO transports: ['websocket']");
     });
-  }
-
-  /** Without `routeConnections`, every service would accept the same key. @param {Server | undefined} server */
-  #warnOfUpgrades(server) {
-    if (!server?.listenerCount?.('upgrade') || this.#servers.has(server)) return;
-    this.#servers.set(server, 'watched');
-    const warn = async (/** @type {IncomingMessage} */ request) => {
-      if ((await this.#keyOf(request).catch(() => null)) === null) return;
-      server.off('upgrade', warn);
-      if (this.#servers.get(server) === 'routed') return;
-      this.#state.hasUncheckedWebSockets = true;
-      process.emitWarning('a WebSocket with a key bypassed the Annulus middleware; call exclusive.routeConnections(server)');
-    };
-    server.on('upgrade', warn);
   }
 
   /** @param {IncomingMessage} request */

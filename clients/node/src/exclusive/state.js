@@ -31,7 +31,6 @@ export class State {
   /** How long after its signal a release closes a request. Null if none is closed. @type {number | null} */
   graceMs = null;
   /** Whether a WebSocket with a key has bypassed the middleware. */
-  hasUncheckedWebSockets = false;
   tally = new Tally();
   /** A worker's last failure. */
   problem = { text: '', untilMs: -Infinity };

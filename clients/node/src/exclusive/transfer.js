@@ -3,6 +3,7 @@
 import { createHash } from 'node:crypto';
 
 import { HookError, MAX_REASON_BYTES, messageOf } from './http.js';
+import { PLAINTEXT, isLocal } from './secret.js';
 
 /**
  * @import { IncomingMessage, RequestOptions, ServerResponse } from 'node:http'
@@ -38,16 +39,21 @@ export async function writeFrame(response, bytes, knownDigest) {
 /**
  * Yields each slot with its bytes, or with null if they are unchanged. Holds one slot at a time.
  *
- * @param {Peers} peers @param {string} service @param {RequestOptions} options
+ * @param {Peers} peers @param {string} service @param {RequestOptions & { isLocalOnly: boolean }} options
  * @param {{ ring: string, slots: number[], digests: (string | null)[], cursor: string | null }} body
  * @returns {AsyncGenerator<[number, Buffer | null]>}
  */
-export async function* fetchSlots(peers, service, options, body) {
+export async function* fetchSlots(peers, service, { isLocalOnly, ...options }, body) {
   const outgoing = peers.request(service, { ...options, method: 'POST' });
   try {
     /** @type {IncomingMessage} */
     const incoming = await new Promise((resolve, reject) => {
-      outgoing.on('response', resolve).on('error', reject).end(JSON.stringify(body));
+      outgoing.on('response', resolve).on('error', reject).once('socket', (socket) => {
+        // Nothing is written before the peer's address is known.
+        const send = () => (isLocalOnly && !isLocal(socket) ? reject(new Error(PLAINTEXT)) : outgoing.end(JSON.stringify(body)));
+        if (socket.connecting) socket.once('connect', send);
+        else send();
+      });
     });
     const read = readerOf(incoming);
     if (incoming.statusCode !== 200) throw new Error(`status ${incoming.statusCode}: ${await read(MAX_REASON_BYTES)}`);
