@@ -36,6 +36,14 @@ from fastapi.responses import StreamingResponse
 RING = {"ring": "r", "hash": "xxh3-64", "seed": "0", "hash_tags": False, "slot_bits": 7}
 SLOT = hashes.xxh3_64(0, b"k") >> 57
 Task = asyncio.Task[Any]
+SECRET = {"annulus-hook-secret": "test-secret"}
+
+
+def setUpModule() -> None:
+    variables = {"ANNULUS_HOOK_SECRET": SECRET["annulus-hook-secret"]}
+    environment = mock.patch.dict(os.environ, variables)
+    environment.start()
+    unittest.addModuleCleanup(environment.stop)
 
 
 @dataclass
@@ -130,7 +138,9 @@ class Service:
         await asgi.respond(send, 200, self.node + body.decode())
 
     async def post(self, name: str, **body: Any) -> Reply:
-        return await call(self.app, "/annulus/" + name, {}, json.dumps(body).encode())
+        return await call(
+            self.app, "/annulus/" + name, SECRET, json.dumps(body).encode()
+        )
 
     def hook(
         self, name: str, slots: list[int], term: int = 5, **more: Any
@@ -309,7 +319,7 @@ class Sessions(Case):
     async def test_malformed_hook_calls_get_400(self) -> None:
         service = await Service().start()
         for body in (b"", b"[]", b"\xff", b"[" * 9999, b"{}" + b" " * (8 << 20)):
-            await self.expect(400, call(service.app, "/annulus/lease", {}, body))
+            await self.expect(400, call(service.app, "/annulus/lease", SECRET, body))
         for slots in ([128], [-1], [2, 1], [1, 1], [True], ["1"]):
             await self.expect(400, service.hook("gained", slots))
         for terms in ([], [5], ["-1"], ["9" * 20], None):
@@ -435,7 +445,9 @@ class Forwarding(Case):
         await call(front.app, "/api/a/b", headers, **url)
         self.assertEqual(owner.requests.pop()["raw_path"], b"/api/a%2Fb")
         old = json.dumps({"generation": "0", "epoch": "0", "owners": [], "nodes": []})
-        await call(front.app, "/api/annulus/routes", {}, old.encode(), root_path="/api")
+        await call(
+            front.app, "/api/annulus/routes", SECRET, old.encode(), root_path="/api"
+        )
         reply = await call(front.app, "/api/a/b", headers, *parts, method="PUT", **url)
         self.assertEqual(reply.body, b"n2" + b"".join(parts))
         self.assertEqual(reply.headers[b"annulus-epoch"], b"7")

@@ -72,6 +72,14 @@ class Connection:
             raise ConnectionError("the connection closed before the response")
         return event
 
+    def is_local(self) -> bool:
+        """Whether the peer is on this host or pod."""
+        own, peer = map(self._writer.get_extra_info, ("sockname", "peername"))
+        if not (own and peer):
+            raise ConnectionError("the connection is closed")
+        # The kernel reaches an address of its own from that same address.
+        return bool(peer[0] == own[0] or peer[0].startswith(("127.", "::ffff:127.")))
+
     def is_open(self) -> bool:
         return not (self._reader.at_eof() or self._writer.is_closing())
 

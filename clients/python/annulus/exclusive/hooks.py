@@ -6,7 +6,7 @@ import json
 import math
 import time
 
-from . import asgi, secret, transfer
+from . import asgi, transfer
 from .connections import Pool
 from .flight import Ownership
 from .forward import Peers
@@ -42,7 +42,7 @@ async def serve(
 ) -> None:
     name = asgi.local_path(scope)[len(prefix) + 1 :]
     try:
-        sent = secret.check(scope, state.secrets)
+        sent = state.secrets.check(scope)
         if name not in _NAMES:
             raise HookError(404, f"unknown hook {name!r:.60}")
         if scope["method"] != "POST":
@@ -99,7 +99,8 @@ def _lease(state: State, body: Fields) -> dict[str, object]:
     return {
         "stopping": state.stop is not None,
         "stateless": state.stateless,
-        "guarded": bool(state.secrets),
+        "guarded": state.secrets.are_required,
+        "local_only": state.secrets.are_required and state.secrets.are_local_only,
         "instance": state.instance,
         "session": state.session,
         "now_ms": now,

@@ -102,7 +102,8 @@ class Slots:
     ``gained``: before the export in a handover, and at once if the lease is lost.
 
     ``tls`` is for forwarding and transfers. A peer's certificate must name the host of
-    its address.
+    its address. Without ``tls``, a transfer from another host needs
+    ``ANNULUS_INSECURE_SECRETS=1``.
     """
 
     def __init__(
@@ -131,7 +132,7 @@ class Slots:
         self._reset()
 
     def _reset(self) -> None:
-        self._state = State(self._callbacks, self._work)
+        self._state = State(self._callbacks, self._work, self._tls is not None)
         self._peers = Peers(Pool(self._tls))
 
     def served(self) -> dict[int, Ownership]:
@@ -226,6 +227,9 @@ class ExclusiveMiddleware:
     that many seconds after ``leaving`` was set, or at once if the slot or the lease is
     lost. Its handler then sees a client that has gone. Without ``grace``, a WebSocket
     with a key is refused with 403.
+
+    The hooks require the secret in ``ANNULUS_HOOK_SECRET``, and refuse every call if
+    that is not set.
 
     Needs asyncio, and one process with one event loop for each service address.
     """

@@ -15,10 +15,10 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
 
-from . import secret
 from .flight import Admission, Ownership
 from .hold import Line
 from .messages import HookError, Identity, Node, Routes
+from .secret import Secrets
 from .stop import Stop
 from .tally import Tally
 from .tasks import invoke, is_async, to_completion
@@ -49,7 +49,9 @@ class Callbacks:
 
 
 class State:
-    def __init__(self, callbacks: Callbacks, work: Work | None = None) -> None:
+    def __init__(
+        self, callbacks: Callbacks, work: Work | None = None, has_tls: bool = False
+    ) -> None:
         self.pid = os.getpid()
         self.instance = secrets.token_hex(16)
         self.session = ""
@@ -60,7 +62,7 @@ class State:
         self.digests: dict[int, str] = {}
         self.tally = Tally()
         self.lines: dict[bytes, Line] = {}
-        self.secrets = secret.required()
+        self.secrets = Secrets(has_tls)
         self.stateless = callbacks.export is None
         # Set by the shutdown call.
         self.stop: Stop | None = None

@@ -104,6 +104,9 @@ async def copy_slots(
         try:
             connection = await pool.acquire(source.service)
             try:
+                is_limited = hooks.secret and state.secrets.are_local_only
+                if is_limited and not connection.is_local():
+                    raise ConnectionError(secret.PLAINTEXT)
                 await asyncio.wait_for(_request(connection, hooks, call), READ_TIMEOUT)
                 await _import(state, session, connection, dict(zip(batch, digests)))
             finally:
