@@ -58,6 +58,8 @@ spec:
           args: ["8080"]
           env:
             - {name: COUNTER_HOST, value: 0.0.0.0}
+            # The counter has no TLS, so its copies carry the hook secret between pods in plaintext.
+            - {name: ANNULUS_INSECURE_SECRETS, value: "1"}
             - name: ANNULUS_HOOK_SECRET
               valueFrom:
                 secretKeyRef: {name: counter-hooks, key: secret}

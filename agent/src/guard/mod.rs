@@ -252,6 +252,12 @@ impl EpochGuard {
         self.terms().has_leases()
     }
 
+    /// The time limit of a cache's warm-up. Zero without a warm-up, and until the first view arrives.
+    #[must_use]
+    pub fn warm_up_limit(&self) -> std::time::Duration {
+        self.terms().warm_up_limit
+    }
+
     /// Whether incoming replicas are filled before the switch. False only in a cache ring without a
     /// warm-up.
     #[must_use]

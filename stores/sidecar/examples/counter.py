@@ -29,7 +29,7 @@ class Handler(BaseHTTPRequestHandler):
         is_known = any(hmac.compare_digest(sent, at.encode()) for at in SECRETS if at)
         if not self.path.startswith("/annulus/"):
             self.count(1)
-        elif any(SECRETS) and not is_known:
+        elif not is_known:
             self.reply("the hook secret is missing or wrong", 403)
         else:
             self.reply(self.hook(body))
@@ -88,5 +88,7 @@ class Handler(BaseHTTPRequestHandler):
 
 
 if __name__ == "__main__":
+    if not SECRETS[0]:
+        sys.exit("set ANNULUS_HOOK_SECRET to the same value as for the sidecar")
     ThreadingHTTPServer.request_queue_size = 128
     ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()

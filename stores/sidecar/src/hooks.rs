@@ -13,6 +13,7 @@ use tracing::{debug, info, warn};
 use crate::{
     Batch, Error, Service, Source,
     shared::{Input, Shared, is_skipped},
+    warm_up::is_incoming,
 };
 
 pub(crate) const BATCH_SLOTS: usize = 1_024;
@@ -150,9 +151,13 @@ impl<S: Service> Hooks<S> {
             });
             false
         });
+        let prepared = view.session().map(Hook::Prepare);
+        let mut lacks_copies = false;
         let mut groups = BTreeMap::<_, Vec<Slot>>::new();
         for slot in lookup.snapshot().layout.slots.slots() {
             let last = self.delivered.get(&slot).copied();
+            lacks_copies |=
+                last != prepared && is_incoming(view, slot) && source(lookup, slot).is_some();
             // A replica that was left out of writes must not keep their old values. The leader may have marked it
             // up already, if a failover needed it.
             let is_stale = is_skipped(view, slot)
@@ -166,6 +171,9 @@ impl<S: Service> Hooks<S> {
                     .push(slot);
             }
         }
+        let warmed = view.session().filter(|_| !lacks_copies);
+        let warmed = warmed.map(|session| (session, input.restarts));
+        self.shared.warmed.send_replace(warmed);
         let mut result = Ok(groups.len());
         for ((hook, source), slots) in groups {
             for slots in slots.chunks(BATCH_SLOTS) {

@@ -32,6 +32,7 @@
 
 mod exclusive;
 mod hooks;
+mod host;
 mod load;
 mod monitor;
 mod node;
@@ -42,6 +43,7 @@ mod service;
 mod shared;
 mod stops;
 mod store;
+mod warm_up;
 mod warning;
 
 pub use annulus_agent::{AgentConfig, Usage};

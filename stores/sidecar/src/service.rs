@@ -52,8 +52,8 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// Replaces the state of incoming slots with a copy from `source`, which is `None` if no
-    /// replica is up. The switch waits for this up to the ring's warm-up limit, and then the future
-    /// is dropped. Not called on a ring without warm-up.
+    /// replica is up. The switch waits until this has succeeded for every slot that has a source, even past
+    /// the ring's warm-up limit. The future is dropped if the move is aborted. Not called on a ring without warm-up.
     fn prepare(
         &self,
         batch: &Batch,

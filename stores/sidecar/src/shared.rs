@@ -28,6 +28,8 @@ pub(crate) struct Shared {
     pub input: Sender<Input>,
     /// Incoming slots whose `prepare` has succeeded.
     pub prepared: Sender<BTreeSet<(SessionId, Slot)>>,
+    /// The transition for which the service has every copy that has a source, with [`Input::restarts`] at that time.
+    pub warmed: Sender<Option<(SessionId, u64)>>,
     pub check_error: Sender<Option<String>>,
     /// Health checks time out behind a hook, and do not count as failures yet.
     pub busy: Sender<bool>,
@@ -142,6 +144,8 @@ pub(crate) struct Input {
     pub view: Option<Arc<NodeView>>,
     /// The last transition for which the agent asked the service to load its incoming slots.
     pub warm_up: Option<SessionId>,
+    /// When this process learned of the view's transition. `None` if that began before the process's first view.
+    pub transition_since: Option<Instant>,
     pub healthy: bool,
     /// How many times the service has restarted or recovered, and so may have lost its state.
     pub restarts: u64,

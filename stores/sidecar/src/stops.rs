@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use annulus_agent::EpochGuard;
 use tokio::time::timeout;
 
 use crate::{protocol::Drained, shared::Shared};
@@ -53,6 +54,18 @@ impl StopRequests {
     /// Tells every stopping service that the node will not be drained, so that it need not wait.
     pub fn refuse(self, reason: &'static str) {
         self.0.stop.send_modify(|stop| stop.refusal = Some(reason));
+    }
+
+    /// Whether the ring is exclusive, so that the service can make requests. False until the first view arrives.
+    #[must_use]
+    pub fn are_possible(&self) -> bool {
+        self.0.guard.get().is_some_and(EpochGuard::is_exclusive)
+    }
+
+    /// Whether the service's last process has made a request, answered or not.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.0.stop.borrow().instance.is_some()
     }
 
     /// Waits for a request that has no answer yet. Drain the node, and then call [`Self::answer`].

@@ -11,7 +11,10 @@ use annulus_agent::{
 use annulus_ring::{Endpoint, SessionId, Slot};
 use bytes::Bytes;
 
-use crate::shared::{Fault, Shared, is_skipped};
+use crate::{
+    shared::{Fault, Shared, is_skipped},
+    warm_up,
+};
 
 type Result<T = ()> = std::result::Result<T, StoreError>;
 
@@ -84,6 +87,9 @@ impl CacheStore for Shared {
                 None => waiting.to_owned(),
             });
         }
+        if let Some(obstacle) = warm_up::obstacle(self) {
+            return Health::Blocked(obstacle);
+        }
         let faults = [&self.lease_fault, &self.slots_fault, &self.routes_fault];
         let fault = match faults
             .map(|fault| fault.borrow().clone())
@@ -119,6 +125,12 @@ impl CacheStore for Shared {
         let view = Arc::new(view.clone());
         self.input.send_modify(|input| {
             let before = input.view.replace(view.clone());
+            if before
+                .as_ref()
+                .is_some_and(|before| before.session() != view.session())
+            {
+                input.transition_since = Some(tokio::time::Instant::now());
+            }
             let before = before.filter(|before| before.converted == view.converted);
             let mut slots = view
                 .lookup

@@ -224,6 +224,34 @@ async fn sidecar_failures_show_in_status_and_hooks_are_called_again_after_a_rest
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs python3"]
+async fn slots_do_not_switch_while_prepare_fails_even_after_the_warm_up() {
+    let (cluster, _nodes) = bootstrap("--warm-up 2s --slot-bits 4 --soak 0s").await;
+    let flags = format!("--join --hooks http://{}", ports::free_endpoint());
+    let mut n3 = Node::start(&cluster, "n3", &flags);
+    wait_for(&cluster, "the warm-up to run out", |show| {
+        let mut nodes = show["nodes"].as_array().into_iter().flatten();
+        assert!(!nodes.any(|found| found["node"] == "n3" && found["state"] == "active"));
+        let transition = show["transition"].to_string();
+        transition.contains("the switch waits for the copy") && !transition.contains(" s left")
+    })
+    .await;
+
+    // A restarted sidecar holds the switch too, before it has called any hook.
+    n3.agent.kill().await;
+    n3.agent.set_option("--hooks", "/annulus");
+    n3.agent.start();
+    wait_until_active(&cluster, "n3").await;
+    assert_eq!(n3.calls("prepare"), 2, "one call per source");
+    let changes = run(&cluster, &format!("change list {RING}")).await.done();
+    assert!(
+        !changes.stdout.contains("warm-up ended"),
+        "{}",
+        changes.stdout
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long(services): needs python3"]
 async fn a_member_that_has_rejoined_restarts_without_a_warning_of_old_state() {
     let (cluster, [mut n1, _n2]) = bootstrap("--soak 0s").await;

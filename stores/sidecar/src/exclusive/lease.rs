@@ -106,6 +106,7 @@ struct Ask {
     is_stopping: bool,
     is_stateless: bool,
     is_guarded: bool,
+    is_local_only: bool,
     has_unchecked_websockets: bool,
 }
 
@@ -122,6 +123,7 @@ async fn call(service: &impl Service, lease: Lease) -> Result<Ask, Error> {
             is_stopping: reply.stopping,
             is_stateless: reply.stateless,
             is_guarded: reply.guarded,
+            is_local_only: reply.local_only,
             has_unchecked_websockets: reply.unchecked_websockets,
         }),
         _ => Err("the response has no instance or now_ms; the service needs the middleware for exclusive rings".into()),
@@ -143,10 +145,17 @@ async fn grant(
             .assignment()
             .is_some_and(|one| one.has_terms_for(&name))
     };
+    let is_new = holder.instance.as_ref() != Some(&ask.instance);
     let admitted = holder.admit(&ask.instance, renew).await;
     (driver.agent).report_service(restarted_as, ask.is_stateless, !ask.is_guarded);
     driver.agent.report_websockets(ask.has_unchecked_websockets);
     admitted.map_err(Fault::Blocked)?;
+    if is_new {
+        driver.is_unused.send_replace(true);
+    }
+    driver
+        .is_local_only
+        .send_if_modified(|known| std::mem::replace(known, ask.is_local_only) != ask.is_local_only);
     // This is read after the service asked, so the lease ends before the window does.
     let left = driver.agent.lease_left();
     holder.granted(left);

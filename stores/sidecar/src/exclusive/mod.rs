@@ -1,8 +1,9 @@
 //! Drives the service of an exclusive ring: the hooks on slots, its lease and its routes.
 //!
-//! The three run side by side, so that a slow hook neither lets the lease expire nor delays forwarding.
+//! They run side by side, so that a slow hook neither lets the lease expire nor delays forwarding.
 
 mod lease;
+mod peers;
 mod plan;
 mod routes;
 mod slots;
@@ -32,6 +33,10 @@ struct Driver<S> {
     session: watch::Sender<Option<Session>>,
     /// The only instance that may hold a lease, once it has asked this process for one. No other is told of slots.
     holder: watch::Sender<Option<String>>,
+    /// Whether the holder is known to have never been given a slot.
+    is_unused: watch::Sender<bool>,
+    /// Whether the service refuses to copy from another host.
+    is_local_only: watch::Sender<bool>,
 }
 
 impl<S> Driver<S> {
@@ -59,6 +64,8 @@ pub(crate) async fn run(
         agent,
         session: watch::Sender::new(None),
         holder: watch::Sender::new(None),
+        is_unused: watch::Sender::new(false),
+        is_local_only: watch::Sender::new(false),
     };
-    tokio::join!(biased; lease::run(&driver, &dir), slots::run(&driver), routes::run(&driver));
+    tokio::join!(biased; lease::run(&driver, &dir), slots::run(&driver), routes::run(&driver), peers::run(&driver));
 }

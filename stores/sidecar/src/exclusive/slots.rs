@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
 use super::{
-    Driver, Session,
+    Driver, Session, peers,
     plan::{Known, Progress, Step},
 };
 use crate::{
@@ -132,6 +132,16 @@ impl<S: Service> Hooks<'_, S> {
         let Some(step) = self.progress.next(assignment, warming) else {
             return Ok(false);
         };
+        // State must not build up in a ring whose members cannot hand it over. A service that has some keeps serving.
+        let is_unused = *driver.is_unused.borrow();
+        if is_unused && !matches!(step, Step::Lost(_)) {
+            if matches!(step, Step::Gained(_))
+                && let Some(problem) = peers::problem(driver, view).await
+            {
+                return Err(Fault::Down(problem));
+            }
+            driver.is_unused.send_replace(false);
+        }
         let args = |slots: &[Slot]| arguments(view, &session.id, slots.to_vec());
         match step {
             Step::Gained(slots) => {

@@ -1,0 +1,43 @@
+//! Holds a plain ring's switch until the service has copied its incoming slots.
+//!
+//! The leader ends a warm-up at its time limit, unless a node reports that it is blocked.
+
+use annulus_agent::NodeView;
+use annulus_ring::{Slot, Step};
+
+use crate::shared::Shared;
+
+/// Whether this node is to receive the slot.
+pub(crate) fn is_incoming(view: &NodeView, slot: Slot) -> bool {
+    view.sets(slot)
+        .gainers()
+        .any(|gainer| Some(gainer) == view.own)
+}
+
+/// Why the running transition must not switch, if the service lacks copies and a hook fails or half of the
+/// warm-up has passed. The other half leaves time for the report to reach the leader.
+pub(crate) fn obstacle(shared: &Shared) -> Option<String> {
+    let guard = shared.guard.get()?;
+    let view = guard.view();
+    if guard.is_exclusive() || !guard.copies_slots() || view.step() != Some(Step::Copying) {
+        return None;
+    }
+    let (restarts, since) = {
+        let input = shared.input.borrow();
+        (input.restarts, input.transition_since)
+    };
+    let is_warm = *shared.warmed.borrow() == Some((view.session()?, restarts));
+    let mut slots = (0..).map(Slot).take(view.slot_count());
+    if is_warm || !slots.any(|slot| is_incoming(&view, slot)) {
+        return None;
+    }
+    let is_late = since.is_none_or(|since| since.elapsed() >= guard.warm_up_limit() / 2);
+    let error = shared.hook_error.borrow().clone();
+    let cause =
+        error.or_else(|| is_late.then(|| "the prepare hook has not finished".to_owned()))?;
+    Some(format!(
+        "{cause}; the switch waits for the copy. To move slots without their state, abort the change and run \
+         `annulus ring set {} --warm-up off`",
+        view.ring
+    ))
+}
