@@ -9,6 +9,7 @@ from harness.counters import counter_command, slot_keys
 from harness.loopback_http import Call, Response, post_json
 from harness.processes import HOST, Processes, free_port
 
+SECRET = "test-secret"
 SLOT_BITS = 10
 UNCHANGED = b"\xff\xff\xff\xff"
 
@@ -32,7 +33,7 @@ class Service:
     ) -> None:
         """`variables` are NAME=VALUE, for the service's environment."""
         self.node = node
-        self.secret: str | None = None
+        self.secret: str | None = SECRET
         self.prefix = "/annulus"
         self.port = free_port()
         self.address = {"node": node, "service": f"{HOST}:{self.port}"}
@@ -46,6 +47,7 @@ class Service:
             "hash_tags": False,
             "slot_bits": SLOT_BITS,
         } | settings
+        variables = [f"ANNULUS_HOOK_SECRET={SECRET}", *variables]
         command = ["env", *variables, *counter_command(counter, self.port)]
         self.process = processes.spawn(node, self.port, command)
 

@@ -6,8 +6,8 @@ that the header X-Key names, and GET / reads it. Both respond with
 {"count": 1, "port": 9001, "generation": "1", "term": "5"}. The header X-Sleep-Ms
 delays the handler before it counts, and the optional X-Stream-Ms delays the body after
 the headers are sent. A slot's export is the JSON object {key: count}, or no bytes if
-it is empty. The hook prefix is /annulus, and the hold time is 10 s. On SIGTERM, it
-makes its middleware's shutdown call.
+it is empty. The hook prefix is /annulus, the secret is in ANNULUS_HOOK_SECRET, and the
+hold time is 10 s. On SIGTERM, it makes its middleware's shutdown call.
 
 The classes named Hook* apply to all middleware. LoadTest covers the optional `load`, and
 TransferTest the optional `export`.

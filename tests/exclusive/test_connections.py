@@ -213,17 +213,10 @@ class GraceTest(ProbeTest):
             self.assertEqual(stream.ending(), "cut")
             self.assertIn(self.close_code(client), [1006, 1012])
 
-    def test_websocket_without_a_grace_is_refused_or_reported(self) -> None:
-        routed, probe = self.serving(GRACE), self.serving()
-        self.websocket(routed)
-        for one in routed, probe:
-            self.assertFalse(one.lease().get("unchecked_websockets"))
-        try:
-            self.websocket(probe)
-        except InvalidStatus as refusal:
-            self.assertEqual(refusal.response.status_code, 403)
-        else:
-            self.assertTrue(probe.lease()["unchecked_websockets"])
+    def test_websocket_with_a_key_is_refused_without_a_grace(self) -> None:
+        with self.assertRaises(InvalidStatus) as refusal:
+            self.websocket(self.serving())
+        self.assertEqual(refusal.exception.response.status_code, 403)
 
     def test_websocket_waits_during_a_handover(self) -> None:
         probe = leased(GRACE)

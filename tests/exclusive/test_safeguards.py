@@ -12,12 +12,12 @@ from harness.counters import LANGUAGES
 from harness.loopback_http import SECRET_HEADER, Response
 from harness.processes import TIMEOUT, Processes, wait_until
 from languages import repeat_by_language
-from scripted_sidecar import Service, frame
+from scripted_sidecar import SECRET, Service, frame
 from test_conformance import HELD, SLOT_HOOKS, ServiceTest
 
 
 class OwnServiceTest(ServiceTest):
-    def start(self, *variables: str, secret: str | None = None) -> Service:
+    def start(self, *variables: str, secret: str | None = SECRET) -> Service:
         """Replaces the shared service with a new one, which serves the test's slot."""
         processes = self.enterContext(Processes("own"))
         counter = os.environ["ANNULUS_COUNTER"]
@@ -96,9 +96,21 @@ class HookSecretTest(OwnServiceTest):
         service.secret = "new"
         self.assertEqual(service.lease()["session"], service.session)
 
+    def test_service_without_a_secret_refuses_every_hook_and_names_the_variables(
+        self,
+    ) -> None:
+        self.require("secret", self.service.lease().get("guarded"))
+        processes = self.enterContext(Processes("open"))
+        counter = os.environ["ANNULUS_COUNTER"]
+        service = Service(processes, counter, "n1", ["ANNULUS_HOOK_SECRET="])
+        for service.secret in [None, "", SECRET]:
+            for hook in ["attach", "lease", "routes", "export", *SLOT_HOOKS]:
+                refusal = self.assert_status(service.start(hook, [self.slot]), 403)
+                self.assertIn(b"ANNULUS_HOOK_SECRET_OPTIONAL=1", refusal.body)
+
     def test_optional_secret_is_not_required(self) -> None:
-        variables = ["ANNULUS_HOOK_SECRET=new", "ANNULUS_HOOK_SECRET_OPTIONAL=1"]
-        self.assertFalse(self.start(*variables).lease().get("guarded"))
+        variables = ["ANNULUS_HOOK_SECRET=", "ANNULUS_HOOK_SECRET_OPTIONAL=1"]
+        self.assertFalse(self.start(*variables, secret=None).lease().get("guarded"))
 
 
 class TransferSecretTest(OwnServiceTest):

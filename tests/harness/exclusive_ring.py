@@ -117,14 +117,24 @@ class Ring:
             raise AssertionError(f"annulus {line} exited {result.returncode}: {output}")
         return json.loads(result.stdout or "null")
 
-    def add(self, name: str, counter: str, weight: int = 100, flags: str = "") -> Node:
-        """Starts a service, and its sidecar with the additional `flags`."""
+    def add(
+        self,
+        name: str,
+        counter: str,
+        weight: int = 100,
+        flags: str = "",
+        host: str = HOST,
+    ) -> Node:
+        """Starts a service, and its sidecar with the additional `flags`.
+
+        The sidecar publishes `host` as the service's.
+        """
         node = self.nodes[name] = Node(self._processes, name, self._linked)
         node.service.start(counter_command(counter, node.service.port))
         self._start(
             node.sidecar,
             f"agent --ring {RING} --node {name} --zone z1 --weight {weight}"
-            f" --data-dir {name} --service {node.service.address}"
+            f" --data-dir {name} --service {host}:{node.service.public_port}"
             f" --hooks http://{HOST}:{node.hooks.port}/annulus"
             f" --metrics {HOST}:{node.probes} {flags}",
         )

@@ -2,6 +2,7 @@
 
 mod membership;
 mod outdated;
+mod returning;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -14,12 +15,13 @@ use tokio::net::TcpListener;
 use self::{
     membership::{Identity, Membership, MembershipArgs},
     outdated::{BeforeStart, OutdatedState},
+    returning::Returning,
 };
 use super::{
     advertise, cannot_start,
     closing::Closing,
     config::{self, required},
-    flags::{Daemon, DaemonArgs, Node, NodeArgs},
+    flags::{Daemon, DaemonArgs, Node, NodeArgs, SecretsArgs},
     join::Joiner,
     keys, rejoin,
 };
@@ -39,7 +41,7 @@ use crate::{
     mut_arg("advertise", |arg| arg.help("Address that other agents connect to [default: the listen address]")),
     mut_arg("data_dir", |arg| arg.help("Directory for the node's identity [default: annulus-agent/RING/NODE]")),
     mut_arg("join", |arg| arg.help("Join the ring once the service is healthy, and again after an automatic removal or an exit drain")),
-    mut_arg("operator_cert", |arg| arg.help("Operator certificate for --join and --drain-on-exit under TLS, unless the ring allows self-service (PEM)"))
+    mut_arg("operator_cert", |arg| arg.help("Operator certificate for joining and draining under TLS, unless the ring allows self-service (PEM)"))
 )]
 pub struct AgentArgs {
     #[command(flatten)]
@@ -48,6 +50,8 @@ pub struct AgentArgs {
     service: ServiceArgs,
     #[command(flatten)]
     membership: MembershipArgs,
+    #[command(flatten)]
+    secrets: SecretsArgs,
     #[command(flatten)]
     daemon: DaemonArgs,
 }
@@ -97,6 +101,7 @@ struct Settings {
     health: Check,
     hooks: Option<String>,
     hook_timeout: Duration,
+    insecure_secrets: bool,
 }
 
 impl Settings {
@@ -113,6 +118,7 @@ impl Settings {
         }
         Ok(Self {
             membership: args.membership.merge(&daemon.file)?,
+            insecure_secrets: args.secrets.merge(&daemon.file)?,
             daemon,
             node,
             service: required(own.service, "--service", "service")?,
@@ -122,7 +128,7 @@ impl Settings {
         })
     }
 
-    fn remote(&self) -> Result<Remote> {
+    async fn remote(&self) -> Result<Remote> {
         let remote = Remote::new(self.service.clone(), self.health.clone())
             .map_err(|error| Failure::usage(format!("--health: {error}"), "correct --health"))?;
         let Some(base) = &self.hooks else {
@@ -134,12 +140,20 @@ impl Settings {
                 "pass a time such as 30s",
             ));
         }
-        remote
+        let remote = remote
             .with_hooks(base, self.hook_timeout)
             .map_err(|error| match error {
                 RemoteError::Secret => Failure::usage(error.to_string(), "use letters and digits"),
                 error => Failure::usage(format!("--hooks: {error}"), "correct --hooks"),
-            })
+            })?;
+        if self.insecure_secrets {
+            return Ok(remote.with_insecure_secrets());
+        }
+        match remote.check_destination().await {
+            Err(error) if error.is::<RemoteError>() => Err(Failure::usage(error, "")),
+            // The service's name may not resolve yet.
+            _ => Ok(remote),
+        }
     }
 
     fn identity_dir(&self) -> PathBuf {
@@ -147,6 +161,17 @@ impl Settings {
         let default = || PathBuf::from_iter(["annulus-agent", ring.as_str(), id.as_str()]);
         let dir = self.node.data_dir.clone().unwrap_or_else(default);
         dir.join("sidecar-identity")
+    }
+
+    /// Whether the node requests its own join.
+    fn joins(&self) -> bool {
+        self.membership.joining.join || Returning::beside(&self.identity_dir()).remains()
+    }
+
+    fn joiner(&self, joins: bool) -> Joiner {
+        let mut flags = self.membership.joining.clone();
+        flags.join = joins;
+        Joiner::new(&flags, &self.daemon.global, &self.node.ring, &self.node.id)
     }
 
     async fn bind(&self, flag: &str, address: SocketAddr) -> Result<TcpListener> {
@@ -182,7 +207,7 @@ impl Settings {
     }
 
     async fn start(&self) -> Result<Sidecar> {
-        let remote = self.remote()?;
+        let remote = self.remote().await?;
         let (listener, endpoint) = self.bind_peers().await?;
         let address = listener.local_addr()?;
         let metrics = match self.daemon.metrics {
@@ -204,7 +229,7 @@ impl Settings {
             false => Sidecar::start,
         };
         let sidecar = start(config, listener, remote).map_err(cannot_start)?;
-        if self.membership.joining.join {
+        if self.joins() {
             sidecar.require_membership();
         }
         if let Some(listener) = metrics {
@@ -218,6 +243,17 @@ impl Settings {
 /// How long a sidecar whose parent has gone waits out an outage. No supervisor would end it.
 const ORPHAN_PATIENCE: Duration = Duration::from_secs(20);
 
+/// How long a signaled sidecar waits for its service's shutdown call. A supervisor may have signaled both, and the
+/// sidecar asks the service twice a second.
+const SHUTDOWN_CALL_WAIT: Duration = Duration::from_secs(2);
+
+/// [`Settings::joins`] chooses between these, and changes while the sidecar runs.
+struct Joiners {
+    active: Joiner,
+    /// Only says how a removed node can return.
+    passive: Joiner,
+}
+
 /// Why one identity of the node has stopped running.
 enum End {
     Exit(Identity),
@@ -228,17 +264,21 @@ enum End {
 pub async fn run(global: &Global, args: &AgentArgs) -> Result {
     let args = &Settings::load(global, args)?;
     let membership = Membership::new(args)?;
-    let (flags, node) = (&args.membership, &args.node);
-    let mut joiner = Joiner::new(&flags.joining, &args.daemon.global, &node.ring, &node.id);
+    let flags = &args.membership;
+    let mut joiners = Joiners {
+        active: args.joiner(true),
+        passive: args.joiner(false),
+    };
     let mut closing = Closing::listen()?;
     let outdated = OutdatedState::beside(&args.identity_dir());
     loop {
         let before = BeforeStart::read(&args.identity_dir());
         let sidecar = args.start().await?;
         let end = tokio::select! {
-            end = serve(args, &sidecar, before, &membership, &mut joiner, &mut closing) => end,
+            end = serve(args, &sidecar, before, &membership, &mut joiners, &mut closing) => end,
             reason = sidecar.ended() => Err(Failure::failed(reason, "fix the cause and restart the process")),
             Err(failure) = outdated.delete(&sidecar) => Err(failure),
+            never = membership.warn_unless_permitted(&sidecar), if flags.drains_for_service() => match never {},
             never = membership.warn_of_kept_state(&sidecar, args.hooks.is_some(), before) => match never {},
         };
         sidecar.shutdown().await;
@@ -259,28 +299,33 @@ async fn serve(
     sidecar: &Sidecar,
     before: BeforeStart,
     membership: &Membership<'_>,
-    joiner: &mut Joiner,
+    joiners: &mut Joiners,
     closing: &mut Closing,
 ) -> Result<End> {
     let flags = &args.membership;
-    let requests = flags.drain_on_exit.then(|| sidecar.stop_requests());
+    let requests = flags.drains_for_service().then(|| sidecar.stop_requests());
     if requests.is_none() {
-        (sidecar.stop_requests()).refuse("the sidecar was started without --drain-on-exit");
+        (sidecar.stop_requests()).refuse("the sidecar was started with --drain-on-exit=false");
     }
+    let mut left = Identity::Keep;
     let why = tokio::select! {
         why = closing.wait(args.daemon.until_stdin_closes) => why,
-        () = stay_in(args, sidecar, membership, joiner, requests.as_ref()) => return Ok(End::StartOver),
-        Err(failure) = membership.check_self_service(sidecar, before), if flags.joining.join || flags.drain_on_exit => return Err(failure),
+        () = stay_in(args, sidecar, membership, joiners, requests.as_ref(), &mut left) => return Ok(End::StartOver),
+        Err(failure) = membership.check_self_service(sidecar, before), if flags.asks_for_changes() => return Err(failure),
     };
-    let Some(requests) = requests else {
-        eprintln!("{why}: stopping");
-        return Ok(End::Exit(Identity::Keep));
+    let requests = match requests {
+        Some(requests) if flags.drains_on_signal() => requests,
+        Some(requests) if awaits_drain(sidecar, &requests, closing).await => requests,
+        _ => {
+            eprintln!("{why}: stopping");
+            return Ok(End::Exit(left));
+        }
     };
     eprintln!("{why}: draining; send the signal again to stop at once");
     sidecar.announce_stop();
     let patience = args.daemon.until_stdin_closes.then_some(ORPHAN_PATIENCE);
     let identity = tokio::select! {
-        drained = drain(sidecar, membership, &requests, patience) => drained?,
+        drained = drain(args, sidecar, membership, &requests, patience) => drained?,
         _ = closing.wait(false) => return Err(Failure::unknown(
             "stopped before the drain finished",
             format!("start the agent again, and check `annulus status {}`", args.node.ring),
@@ -296,34 +341,72 @@ async fn serve(
     Ok(End::Exit(identity))
 }
 
+/// Whether the service of a signaled sidecar has made its shutdown call, or makes it at about the same time.
+async fn awaits_drain(sidecar: &Sidecar, requests: &StopRequests, closing: &mut Closing) -> bool {
+    let may_ask = requests.are_possible() && sidecar.has_joined() && sidecar.is_healthy();
+    let wait = if may_ask {
+        SHUTDOWN_CALL_WAIT
+    } else {
+        Duration::ZERO
+    };
+    tokio::select! {
+        biased;
+        () = requests.asked() => true,
+        () = tokio::time::sleep(wait) => false,
+        _ = closing.wait(false) => false,
+    }
+}
+
 /// Drains the node, and tells a service that waits for that.
 async fn drain(
+    args: &Settings,
     sidecar: &Sidecar,
     membership: &Membership<'_>,
     requests: &StopRequests,
     patience: Option<Duration>,
 ) -> Result<Identity> {
+    let was_member = sidecar.has_joined();
+    let record_stop = || {
+        if was_member && requests.is_stopping() {
+            Returning::beside(&args.identity_dir()).record(sidecar);
+        }
+    };
+    record_stop();
     let drained = membership.drain(sidecar, patience).await;
+    // The shutdown call may have come after the sidecar's own signal.
+    record_stop();
     let answer = drained.as_ref().map(drop).map_err(ToString::to_string);
     requests.answer(answer).await;
     drained
 }
 
-/// Keeps the node in the ring, except while its service stops. Returns when that takes a new identity.
+/// Keeps the node in the ring, except while its service stops. Returns when that takes a new identity. `left` says
+/// what becomes of the identity if the sidecar exits meanwhile.
 async fn stay_in(
     args: &Settings,
     sidecar: &Sidecar,
     membership: &Membership<'_>,
-    joiner: &mut Joiner,
+    joiners: &mut Joiners,
     requests: Option<&StopRequests>,
+    left: &mut Identity,
 ) {
     let identity = args.identity_dir();
-    let outdated = OutdatedState::beside(&identity);
+    let (outdated, returning) = (
+        OutdatedState::beside(&identity),
+        Returning::beside(&identity),
+    );
     loop {
+        let joiner = match args.joins() {
+            true => &mut joiners.active,
+            false => &mut joiners.passive,
+        };
         let joining = joiner.reconcile(
             &identity,
             || sidecar.status(),
-            || sidecar.is_healthy() && (sidecar.status().refused.is_some() || !outdated.remains()),
+            || {
+                let is_clean = sidecar.status().refused.is_some() || !outdated.remains();
+                sidecar.is_healthy() && is_clean && args.joins()
+            },
             |message| sidecar.report_loss(message),
         );
         let Some(requests) = requests else {
@@ -333,17 +416,19 @@ async fn stay_in(
             biased;
             () = requests.asked() => eprintln!("the service is stopping: draining"),
             () = joining => return,
+            never = returning.delete_when_back(sidecar) => match never {},
         }
-        let drained = drain(sidecar, membership, requests, None).await;
-        if let Err(failure) = &drained {
+        let drained = drain(args, sidecar, membership, requests, None).await;
+        *left = drained.unwrap_or_else(|failure| {
             tracing::warn!(%failure, "the node was not drained");
-        }
+            Identity::Keep
+        });
         tokio::select! {
             () = requests.withdrawn() => {}
             // The next process is stopping too.
             () = requests.asked() => continue,
         }
-        if args.membership.joining.join && drained.is_ok_and(|it| it == Identity::Delete) {
+        if std::mem::replace(left, Identity::Keep) == Identity::Delete && args.joins() {
             return;
         }
     }
@@ -368,7 +453,26 @@ mod tests {
         assert_eq!(found.service.as_str(), "flag:1");
         assert_eq!(found.health, Check::Http("/up".to_owned()));
         assert_eq!(found.hook_timeout, Duration::from_secs(30));
-        assert!(found.membership.joining.join && found.membership.drain_on_exit);
+        assert!(found.membership.joining.join && found.membership.drains_on_signal());
+    }
+
+    #[test]
+    fn only_the_shutdown_call_drains_by_default() {
+        for (flags, text, expected) in [
+            ("", "", (true, false)),
+            ("", "drain_on_exit = true", (true, true)),
+            ("", "drain_on_exit = false", (false, false)),
+            (
+                "--drain-on-exit=false",
+                "drain_on_exit = true",
+                (false, false),
+            ),
+        ] {
+            let found = settings(&format!("--service a:1 {flags}"), text).expect("complete");
+            let found = found.membership;
+            let found = (found.drains_for_service(), found.drains_on_signal());
+            assert_eq!(found, expected, "{flags} {text}");
+        }
     }
 
     #[tokio::test]

@@ -1,9 +1,12 @@
 //! What a node's own certificate may change.
 
 use annulus_proto::v1::{self, admin_client::AdminClient};
+use annulus_sidecar::middleware::{Options, Ownership};
 use annulus_tests::{
-    cluster::{Cluster, Setup},
+    cluster::{CHANGE_TIMEOUT, Cluster, Setup},
     ports,
+    process::HOOK_SECRET,
+    wait::until,
 };
 use tonic::{Code, Status};
 
@@ -119,5 +122,50 @@ async fn a_restarted_member_keeps_running_although_it_may_no_longer_drain_itself
         agent.start();
         logs(&agent, &["this node cannot drain itself"]).await;
         assert!(agent.is_running());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts real processes"]
+async fn a_sidecar_of_an_exclusive_ring_reports_from_startup_that_it_may_not_drain_itself() {
+    const WARNING: &str = "this node cannot drain itself";
+    let cluster = Cluster::start_with(crate::BINARY, Setup::secure()).await;
+    let create = format!("ring create {RING} --exclusive --slot-bits 4");
+    let _ = run(&cluster, &create).await.done();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
+    let listener = listener.expect("a port");
+    let service = listener.local_addr().expect("an address").to_string();
+    let mut options = Options::default();
+    options.hook_secret = Some(HOOK_SECRET.to_owned());
+    let ownership = Ownership::with_options(service.parse().expect("an endpoint"), (), options);
+    tokio::spawn(async move { ownership.serve(listener, std::future::pending()).await });
+    let listen = ports::free_endpoint();
+    let line = format!(
+        "agent --ring {RING} --node n1 --zone z1 --service {service} --listen {listen} --hooks /annulus"
+    );
+    let mut agent = daemon(&cluster, "n1", &line);
+    agent.set_option("--data-dir", &cluster.dir().join("n1").to_string_lossy());
+    cluster.secure(&mut agent, &format!("node/n1?ring={RING}"), &listen);
+    agent.start();
+    logs(&agent, &[WARNING]).await;
+    let _ = run(&cluster, &format!("ring bootstrap {RING} n1"))
+        .await
+        .done();
+
+    for is_shown in [true, false] {
+        until(
+            CHANGE_TIMEOUT,
+            "`check` to follow the permission",
+            || async {
+                let check = run(&cluster, "check").await.stdout;
+                (check.contains(WARNING) == is_shown)
+                    .then_some(())
+                    .ok_or(check)
+            },
+        )
+        .await;
+        let _ = run(&cluster, &format!("ring self-service {RING} on"))
+            .await
+            .done();
     }
 }

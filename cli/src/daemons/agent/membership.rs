@@ -1,4 +1,4 @@
-//! `--drain-on-exit`.
+//! The drain of a node whose service or sidecar is stopping.
 
 use annulus_control_plane::names::ChangeKind;
 use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
@@ -34,6 +34,8 @@ const REFUSAL_PATIENCE: Duration = Duration::from_secs(20);
 const VIEW_PATIENCE: Duration = Duration::from_secs(10);
 /// How long `annulus check` shows that a service may have old state.
 const KEPT_STATE_WARNING_TIME: Duration = Duration::from_secs(15 * 60);
+/// The delays between two checks of a missing permission.
+const PERMISSION_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 const POLL_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(500));
 
 #[derive(Clone, Debug, Default, Args, Deserialize)]
@@ -42,9 +44,10 @@ pub(super) struct MembershipArgs {
     #[command(flatten)]
     #[serde(skip)]
     pub joining: JoinArgs,
-    /// Drain the node on SIGTERM or Ctrl-C, and when its service's middleware shuts down
-    #[arg(long)]
-    pub drain_on_exit: bool,
+    /// Drain the node on SIGTERM or Ctrl-C too; with =false, not even when its service's middleware shuts down
+    /// [default: only when the middleware shuts down]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub drain_on_exit: Option<bool>,
 }
 
 impl MembershipArgs {
@@ -52,8 +55,21 @@ impl MembershipArgs {
         let stored = file.parse::<Self>()?;
         Ok(Self {
             joining: self.joining.merge(file)?,
-            drain_on_exit: self.drain_on_exit || stored.drain_on_exit,
+            drain_on_exit: self.drain_on_exit.or(stored.drain_on_exit),
         })
+    }
+
+    pub fn drains_on_signal(&self) -> bool {
+        self.drain_on_exit == Some(true)
+    }
+
+    pub fn drains_for_service(&self) -> bool {
+        self.drain_on_exit != Some(false)
+    }
+
+    /// Whether a flag asks for a join or a drain, so that a missing permission is a usage error.
+    pub fn asks_for_changes(&self) -> bool {
+        self.joining.join || self.drains_on_signal()
     }
 }
 
@@ -91,12 +107,9 @@ impl<'a> Membership<'a> {
     pub fn new(args: &'a Settings) -> Result<Self> {
         let (flags, ring, node) = (&args.membership, &args.node.ring, &args.node.id);
         let global = flags.joining.as_operator(&args.daemon.global);
-        if flags.joining.join || flags.drain_on_exit {
+        if flags.asks_for_changes() {
             join::check_role(&global, ring, node)
                 .map_err(|failure| flags.joining.name_flags(failure))?;
-        }
-        if flags.drain_on_exit && !flags.joining.join {
-            flags.joining.watch_certificate(&args.daemon.global);
         }
         Ok(Self {
             admin: global.admin()?,
@@ -116,14 +129,10 @@ impl<'a> Membership<'a> {
             return Ok(());
         }
         sidecar.ready().await;
-        let Err(error) = self.admin.ring(self.ring, Read::Linearizable).await else {
+        let failure = self.check_permission().await.err();
+        let Some(failure) = failure.filter(|failure| failure.kind() == Kind::Usage) else {
             return Ok(());
         };
-        let failure = Failure::from(error);
-        if matches!(failure.kind(), Kind::Unavailable | Kind::Unknown) {
-            return Ok(());
-        }
-        let failure = join::not_allowed(format_args!("node/{}", self.node), self.ring);
         // A restarted member is connected before it has the view that names it.
         let deadline = Instant::now() + VIEW_PATIENCE;
         let had_view = before.had_identity && !sidecar.status().adopted.is_zero();
@@ -135,6 +144,44 @@ impl<'a> Membership<'a> {
             return Ok(());
         }
         Err(failure)
+    }
+
+    /// On an exclusive ring, warns from startup until the node is permitted to drain itself. The sidecar keeps
+    /// running, because its service may hold state.
+    pub async fn warn_unless_permitted(&self, sidecar: &Sidecar) -> Infallible {
+        while !sidecar.stop_requests().are_possible() {
+            tokio::time::sleep(POLL_DELAY.1).await;
+        }
+        let mut delays = Backoff::new(PERMISSION_DELAY.0, PERMISSION_DELAY.1);
+        let mut shown = None;
+        while let Err(failure) = self.check_permission().await {
+            if shown.is_none() && failure.kind() == Kind::Usage {
+                let message = format!(
+                    "this node cannot drain itself, so a stop of its service would lose its state: {failure}"
+                );
+                warn!("{message}");
+                shown = Some(sidecar.show_warning(&message));
+            }
+            tokio::time::sleep(delays.next_delay()).await;
+        }
+        drop(shown);
+        std::future::pending().await
+    }
+
+    /// Fails with a usage error if the node may not drain itself, and with another if that is unknown.
+    async fn check_permission(&self) -> Result {
+        join::check_role(&self.global, self.ring, self.node)?;
+        if !join::is_node_certificate(&self.global, self.node)? {
+            return Ok(());
+        }
+        let ring = self.admin.ring(self.ring, Read::Linearizable).await;
+        ring.map(drop).map_err(|error| {
+            let failure = Failure::from(error);
+            match failure.kind() {
+                Kind::Unavailable | Kind::Unknown => failure,
+                _ => join::not_allowed(format_args!("node/{}", self.node), self.ring),
+            }
+        })
     }
 
     /// Warns if the node returns after a removal, and no `lost` hook will delete what its service has kept. The sidecar
