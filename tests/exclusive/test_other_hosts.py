@@ -99,7 +99,7 @@ class OtherHostTest(unittest.TestCase):
     @pytest.mark.long
     def test_services_that_could_not_hand_their_state_over_do_not_serve(self) -> None:
         os.environ["COUNTER_HOST"] = "0.0.0.0"
-        ring = Ring(self.processes, 1, "--slot-bits 4 --safety-window 2s")
+        ring = Ring(self.processes, 1, "--slot-bits 4 --safety-window 5s")
         self.addCleanup(ring.log_state)
         nodes = [ring.add("n1", "node", host=OTHER), ring.add("n2", "node", host=THIRD)]
         for node in nodes:
