@@ -34,7 +34,7 @@ func TestLeaseForAnotherInstanceGrantsNothing(t *testing.T) {
 	for _, instance := range []any{"other", nil} {
 		body := n.want(200, "lease", fields{"instance": instance, "asked_ms": 90000, "lease_ms": 9000})
 		const idle = `{"slots":[],"costs":[],"rest":0,"requests":0,"busy_ms":0}`
-		const want = `{"guarded":false,"instance":%q,"load":%s,"now_ms":2000,"session":%q,"stateless":false,"stopping":false}`
+		const want = `{"guarded":true,"instance":%q,"load":%s,"local_only":true,"now_ms":2000,"session":%q,"stateless":false,"stopping":false}`
 		equal(t, body, fmt.Sprintf(want+"\n", n.instance, idle, n.id))
 	}
 	n.want(400, "lease", fields{"instance": n.instance, "asked_ms": 2001, "lease_ms": 9000})
