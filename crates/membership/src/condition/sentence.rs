@@ -431,7 +431,7 @@ impl Display for Condition {
                 has_switched: false,
             } => write!(
                 f,
-                "{slots} slot(s) are not copied yet, and their new node reports a problem; they switch \
+                "{slots} slot(s) are not copied yet, and their new node reports a problem; they can switch \
                  without their data when the warm-up ends, so fix the problem or run {}",
                 abort(Some(*change))
             ),
