@@ -68,7 +68,7 @@ impl Catalog {
     /// # Errors
     /// The file is unreadable, damaged, or from a newer version.
     pub fn open(dir: &Path) -> io::Result<Self> {
-        fs::create_dir_all(dir)?;
+        annulus_util::create_private_dir(dir)?;
         let path = dir.join(FILE);
         drop_unwritten(&path)?;
         let rows = match fs::read(&path) {

@@ -133,7 +133,7 @@ impl IdentityFile {
     /// # Errors
     /// [`IdentityError`].
     pub fn open(dir: &Path, ring: &RingName, node_id: &NodeId) -> Result<Self, IdentityError> {
-        fs::create_dir_all(dir).map_err(io_error("create", dir))?;
+        annulus_util::create_private_dir(dir).map_err(io_error("create", dir))?;
         let directory_lock = Some(lock_directory(dir)?);
         let path = dir.join(FILE);
         // Remove a write that crashed before its rename. Its contents were never reported.

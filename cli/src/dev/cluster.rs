@@ -70,7 +70,7 @@ impl Cluster {
     /// Prepares one server for each of `ports`, without starting it.
     pub fn without_nodes(global: &Global, dir: &Path, ports: &[u16], certs: Certs) -> Result<Self> {
         let logs = dir.join("logs");
-        std::fs::create_dir_all(&logs).map_err(|error| {
+        annulus_util::create_private_dir(&logs).map_err(|error| {
             Failure::usage(
                 format!("{}: {error}", logs.display()),
                 "choose a writable directory",

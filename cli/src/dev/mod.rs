@@ -277,6 +277,7 @@ impl DemoDir {
     fn new(args: &DevArgs) -> Result<Self> {
         let Some(dir) = &args.data_dir else {
             let temporary = tempfile::Builder::new().prefix("annulus-dev-").tempdir()?;
+            annulus_util::create_private_dir(temporary.path())?;
             return Ok(Self {
                 dir: temporary.path().to_owned(),
                 temporary: Some(temporary),
@@ -294,6 +295,7 @@ impl DemoDir {
                 "choose a new or empty directory",
             ));
         }
+        annulus_util::create_private_dir(dir).map_err(unusable)?;
         // Pass children an absolute path, so that their working directory does not matter.
         let dir = std::path::absolute(dir).map_err(unusable)?;
         Ok(Self {

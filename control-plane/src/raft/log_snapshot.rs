@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use annulus_membership::State;
 use annulus_proto::snapshot_store::SnapshotStore;
 use annulus_ring::FeatureLevel;
-use annulus_util::sync_directory;
+use annulus_util::{create_private_dir, sync_directory};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -140,7 +140,7 @@ impl LogSnapshots {
     pub(super) fn directory(path: PathBuf) -> Result<Self, StartError> {
         let failed = |error: io::Error| StartError::io(&path, error);
         if !path.exists() {
-            fs::create_dir(&path).map_err(failed)?;
+            create_private_dir(&path).map_err(failed)?;
             sync_directory(path.parent().unwrap_or(Path::new("."))).map_err(failed)?;
         }
         for file in fs::read_dir(&path).map_err(failed)? {

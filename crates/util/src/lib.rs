@@ -9,6 +9,7 @@ mod limited;
 mod number;
 #[cfg(target_os = "linux")]
 mod page_cache;
+mod private;
 mod suggest;
 mod text;
 
@@ -18,5 +19,6 @@ pub use file::{drop_unwritten, sync_directory, write_atomically};
 pub use host::is_own_address;
 pub use limited::{read_file_limited, read_limited};
 pub use number::grouped;
+pub use private::{close_to_others, create_private_dir};
 pub use suggest::nearest_key;
 pub use text::{decode_text, read_toml_text, toml_text};

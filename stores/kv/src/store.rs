@@ -301,7 +301,7 @@ impl Store {
     /// # Errors
     /// [`OpenError`].
     pub fn open_with(dir: &Path, options: &StoreOptions) -> Result<Self, OpenError> {
-        std::fs::create_dir_all(dir).map_err(|source| OpenError::io(dir, source))?;
+        annulus_util::create_private_dir(dir).map_err(|source| OpenError::io(dir, source))?;
         let directory = Directory::lock(dir, options)?;
         let store = directory.open()?;
         directory.disk.set_waits(true);

@@ -84,7 +84,11 @@ fn open_empty(target: &Target) -> Result<(Box<dyn Store>, LogSnapshots), BackupE
             Ok((Box::new(memory.clone()), snapshots))
         }
         Storage::Directory(dir) => {
-            create_durably(dir)?;
+            if let Some(parent) = dir.parent().filter(|_| !dir.exists()) {
+                create_durably(parent)?;
+                annulus_util::create_private_dir(dir)?;
+                annulus_util::sync_directory(parent)?;
+            }
             for entry in dir.read_dir()? {
                 // The directory may be the root of a new file system.
                 if entry?.file_name() != "lost+found" {

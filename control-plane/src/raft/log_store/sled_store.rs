@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use annulus_ring::FeatureLevel;
-use annulus_util::{drop_unwritten, sync_directory};
+use annulus_util::{close_to_others, create_private_dir, drop_unwritten, sync_directory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -89,10 +89,12 @@ pub(in crate::raft) fn open(dir: &Path, server_id: u64) -> Result<(SledStore, Lo
 
 fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartError> {
     // If another process creates it first, the lock below reports that.
-    if let Err(error) = fs::create_dir(dir)
-        && !dir.exists()
-    {
-        return Err(StartError::io(dir, error));
+    if !dir.exists() {
+        // A missing parent is an error, because nothing here would make its name durable.
+        let parent = dir.parent().unwrap_or(dir).join(".");
+        fs::metadata(parent)
+            .and_then(|_| create_private_dir(dir))
+            .map_err(|error| StartError::io(dir, error))?;
     }
     let lock = DirectoryLock::take(dir)?;
     durable::verify(&dir.join("lock"))?;
@@ -112,6 +114,7 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
         }
         None => make(dir, &store, &mark_path, server_id)?,
     }
+    close_to_others(dir, &["store", "snapshots"]);
 
     // Only these files are written in place. The others get their names after a successful sync, and this
     // also makes those names durable.

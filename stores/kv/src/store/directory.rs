@@ -13,7 +13,7 @@ use std::{
 };
 
 use annulus_agent::store::KeyHash;
-use annulus_util::{drop_unwritten, sync_directory};
+use annulus_util::{close_to_others, drop_unwritten, sync_directory};
 use redb::{Database, DatabaseError, ReadOnlyDatabase, ReadableDatabase, ReadableTable};
 use tracing::warn;
 
@@ -100,6 +100,7 @@ impl Directory {
 
     /// Opens the store, and creates or converts it first if necessary.
     pub fn open(&self) -> Result<Store, OpenError> {
+        self.close_to_others();
         let kind = self.engine.unwrap_or(FJALL);
         let store = match self.contents()? {
             Contents::Engine(kind) => self.open_engine(kind)?,
@@ -115,6 +116,13 @@ impl Directory {
             finished.map_err(|error| OpenError::store(&self.path, error))?;
         }
         Ok(store)
+    }
+
+    /// Keeps other users from reading the records, even if this process does not own the directory.
+    pub fn close_to_others(&self) {
+        let mut entries: Vec<&str> = self.engines().map(|kind| kind.name).collect();
+        entries.extend([FILE, PARTIAL_FILE]);
+        close_to_others(&self.path, &entries);
     }
 
     /// Reads `kv.redb`.
@@ -204,6 +212,7 @@ impl Directory {
         let scratch = self.path.join(SCRATCH);
         drop(fs::remove_dir_all(&scratch));
         fs::create_dir(&scratch).map_err(|error| self.io(error))?;
+        close_to_others(&self.path, &[SCRATCH]);
         let first = [(SUMMARY_KEY.into(), Some(Summary::default().row()))];
         (kind.open)(&scratch, self.memory_bytes)
             .and_then(|engine| engine.commit(&first, true))
@@ -293,6 +302,7 @@ impl Directory {
 
     /// Makes [`PARTIAL_FILE`], which must be closed, the directory's `kv.redb`.
     pub fn replace_file(&self) -> Result<(), OpenError> {
+        self.close_to_others();
         let partial = self.path.join(PARTIAL_FILE);
         File::open(&partial)
             .and_then(|file| file.sync_all())

@@ -64,6 +64,9 @@ pub fn downgrade(dir: &Path) -> Result<Downgrade, OpenError> {
     let store = directory.open_engine(kind)?;
     upgrade::require_space(&directory, GROWTH * store.shared().catalog().footprint())?;
     let partial = dir.join(PARTIAL_FILE);
+    // Close the file to other users before it gets any record.
+    std::fs::File::create(&partial).map_err(|error| directory.io(error))?;
+    directory.close_to_others();
     let written = write(&store, &partial).map_err(|failure| {
         drop(std::fs::remove_file(&partial));
         match failure {
