@@ -23,7 +23,10 @@ use tonic::{
     transport::server::{Connected, Server, TcpIncoming},
 };
 
-use crate::{Agent, AgentConfig, AgentError, HandOver, RangeStore, types::sync::lock};
+use crate::{
+    Agent, AgentConfig, AgentError, HandOver, RangeStore,
+    types::{config::check_listener, sync::lock},
+};
 
 /// Concurrent calls on one connection. Further calls wait.
 const MAX_STREAMS: u32 = 1_024;
@@ -64,6 +67,7 @@ pub struct Services {
 pub struct NodeServer {
     agent: Arc<Agent>,
     gate: Gate,
+    insecure: bool,
     health: Health,
     registry: Arc<Mutex<Registry>>,
     refresh: Arc<dyn Fn() + Send + Sync>,
@@ -109,6 +113,7 @@ impl NodeServer {
         gate: Gate,
         store: Arc<dyn RangeStore>,
     ) -> Result<Self, AgentError> {
+        let insecure = config.insecure;
         let agent = Arc::new(Agent::start_with_gate(config, store, gate.clone())?);
         let mut registry = Registry::default();
         agent.register_metrics(&mut registry);
@@ -119,6 +124,7 @@ impl NodeServer {
         Ok(Self {
             agent,
             gate,
+            insecure,
             health,
             registry: Arc::new(Mutex::new(registry)),
             refresh: Arc::new(|| {}),
@@ -135,6 +141,9 @@ impl NodeServer {
 
     /// Serves `services`, the agent's peer service, health and reflection. The node is ready while
     /// the agent is ready and `check`, which runs twice a second, succeeds.
+    ///
+    /// An address other than loopback needs a gate that requires TLS, or [`AgentConfig::insecure`].
+    /// Otherwise this closes `listener` and fails the node, and [`Self::ended`] returns the reason.
     pub fn serve<F>(
         &self,
         listener: TcpListener,
@@ -143,6 +152,15 @@ impl NodeServer {
     ) where
         F: Future<Output = Result<(), &'static str>> + Send,
     {
+        let allowed = match listener.local_addr() {
+            Ok(address) => check_listener(address, self.gate.tls(), self.insecure)
+                .map_err(|error| error.to_string()),
+            Err(error) => Err(format!("cannot read the listen address: {error}")),
+        };
+        if let Err(reason) = allowed {
+            tracing::error!("{reason}");
+            return self.fail_on(std::future::ready(reason));
+        }
         // A response is several small packets, and Nagle's algorithm would delay each one.
         let sockets = TcpIncoming::from(listener).with_nodelay(Some(true));
         let incoming = self.gate.incoming(annulus_daemon::limited(sockets));
@@ -150,7 +168,7 @@ impl NodeServer {
     }
 
     /// As [`Self::serve`], on connections from elsewhere, such as a simulated network. Performs no
-    /// TLS handshake.
+    /// TLS handshake, and cannot check who can reach those connections.
     pub fn serve_incoming<IO, F>(
         &self,
         incoming: impl Stream<Item = io::Result<IO>> + Send + 'static,

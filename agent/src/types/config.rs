@@ -1,6 +1,7 @@
 //! Settings of one agent.
 
 use std::{
+    net::SocketAddr,
     num::{NonZeroU32, NonZeroU64, NonZeroUsize},
     path::PathBuf,
     time::Duration,
@@ -8,7 +9,7 @@ use std::{
 
 use annulus_client::Dial;
 use annulus_ring::{Endpoint, NodeId, RingName, Weight, Zone};
-use annulus_security::{Gate, Limits, Role};
+use annulus_security::{Gate, Limits, Mode, Role, Tls};
 
 /// An agent's configuration. [`AgentConfig::new`] fills in the defaults.
 #[derive(Clone, Debug)]
@@ -45,6 +46,9 @@ pub struct AgentConfig {
     pub tend: Duration,
     /// Connection settings, including TLS.
     pub dial: Dial,
+    /// Lets a [`crate::NodeServer`] accept plaintext on an address other than loopback. Anyone who can
+    /// reach the port can then read and change the node's data. Default: off.
+    pub insecure: bool,
 }
 
 /// Limits on one node's data transfers, in payload bytes per second and concurrent streams. `None` is
@@ -106,6 +110,29 @@ pub enum ConfigError {
         /// The name of the field that is zero.
         field: &'static str,
     },
+    /// The node would serve other hosts without authenticating them.
+    #[error(
+        "the listen address {address} is not loopback, and traffic is not encrypted or \
+         authenticated: use TLS in the mode `require`, or set `insecure` in the node's \
+         configuration on a trusted network"
+    )]
+    OpenListener {
+        /// The listen address.
+        address: SocketAddr,
+    },
+}
+
+/// Refuses a listener that other hosts could call without a certificate, unless `insecure` is set.
+pub(crate) fn check_listener(
+    address: SocketAddr,
+    tls: Option<&Tls>,
+    insecure: bool,
+) -> Result<(), ConfigError> {
+    let requires_tls = tls.is_some_and(|tls| tls.mode() == Mode::Require);
+    if insecure || requires_tls || address.ip().to_canonical().is_loopback() {
+        return Ok(());
+    }
+    Err(ConfigError::OpenListener { address })
 }
 
 impl AgentConfig {
@@ -135,6 +162,7 @@ impl AgentConfig {
             debounce: Duration::from_millis(50),
             tend: Duration::from_secs(1),
             dial: Dial::default(),
+            insecure: false,
         }
     }
 
@@ -164,6 +192,15 @@ impl AgentConfig {
             });
         }
         Ok(Gate::for_ring(Some(tls.clone()), limits, ring))
+    }
+
+    /// Checks that this node may listen on `address`: it is loopback, TLS is required, or
+    /// [`Self::insecure`] is set. Call it to fail before you open the store.
+    ///
+    /// # Errors
+    /// [`ConfigError::OpenListener`].
+    pub fn check_listener(&self, address: SocketAddr) -> Result<(), ConfigError> {
+        check_listener(address, self.dial.credentials(), self.insecure)
     }
 
     /// Checks that the settings are valid and consistent.

@@ -1,6 +1,6 @@
 //! The cache conformance suite and `NodeServer`, on the in-memory cache of the example.
 
-use std::{collections::BTreeSet, future::ready, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, future::ready, os::fd::AsFd as _, sync::Arc, time::Duration};
 
 use annulus_agent::{
     AgentConfig, BindError, NodeServer, NodeView, Services, StoreError,
@@ -10,7 +10,7 @@ use annulus_ring::{SessionId, Slot, Weight};
 use bytes::Bytes;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpSocket, TcpStream},
 };
 
 #[allow(dead_code, reason = "the example's `main` uses the rest")]
@@ -170,4 +170,37 @@ async fn a_node_server_reports_its_store_and_frees_its_port_and_directory_at_shu
     server.shutdown().await;
     NodeServer::bind(address, None).await.unwrap();
     start().shutdown().await;
+}
+
+#[tokio::test]
+async fn a_node_server_refuses_plaintext_off_loopback_unless_it_is_insecure() {
+    let (dir, any) = (tempfile::tempdir().unwrap(), "127.0.0.1:0".parse().unwrap());
+    let (_silent, _, control) = NodeServer::bind(any, None).await.unwrap();
+    let mut config = AgentConfig::new(
+        dir.path().join("agent"),
+        "cache".parse().unwrap(),
+        "n1".parse().unwrap(),
+        control.clone(),
+        "z".parse().unwrap(),
+        Weight::new(1).unwrap(),
+        vec![control],
+    );
+    // A socket that is not bound reports the wildcard address, and opens no port.
+    let socket = TcpSocket::new_v4().unwrap();
+    let unbound = std::net::TcpListener::from(socket.as_fd().try_clone_to_owned().unwrap());
+    let wildcard = unbound.local_addr().unwrap();
+
+    let store = Arc::new(MemoryCache::default());
+    let server = NodeServer::start(config.clone(), Default::default(), store).unwrap();
+    let listener = TcpListener::from_std(unbound).unwrap();
+    server.serve(listener, Services::default(), || ready(Ok(())));
+    let ended = tokio::time::timeout(Duration::from_secs(10), server.ended());
+    let reason = ended.await.expect("the node fails");
+    assert!(reason.contains("set `insecure`"), "{reason}");
+    server.shutdown().await;
+
+    assert!(config.check_listener(wildcard).is_err());
+    config.check_listener(any).unwrap();
+    config.insecure = true;
+    config.check_listener(wildcard).unwrap();
 }

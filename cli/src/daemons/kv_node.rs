@@ -110,6 +110,7 @@ fn settings(daemon: &Daemon, args: &KvServeArgs) -> Result<KvConfig> {
         shadow_reads: shadow_reads.and_then(NonZeroU32::new),
         replicate_delay_ms: replicate_delay_ms.unwrap_or(0),
         dial: daemon.tls.clone().into(),
+        insecure: daemon.insecure,
         ..KvConfig::new(dir, listen, node.ring, node.id, node.zone, control)
     })
 }

@@ -73,6 +73,8 @@ impl fmt::Debug for RedisNodeConfig {
 pub struct RedisNodeOptions {
     /// Protects connections to the control plane and between agents.
     pub tls: Option<Tls>,
+    /// Allows plaintext on a `listen` address other than loopback; see [`AgentConfig::insecure`].
+    pub insecure: bool,
     /// Per-caller limits, which apply only with `tls`.
     pub limits: Limits,
     /// Certificates for a `rediss://` server.
@@ -208,6 +210,8 @@ impl RedisNode {
         );
         agent.copy_limits = config.copy_limits;
         agent.dial = options.tls.into();
+        agent.insecure = options.insecure;
+        agent.check_listener(address).map_err(AgentError::from)?;
         let gate = agent.gate(options.limits)?;
         let probe = service
             .clone()

@@ -55,7 +55,7 @@ impl Sidecar {
         listener: TcpListener,
         service: impl Service,
     ) -> Result<Self, StartError> {
-        Ok(Self::assemble(config, service, Input::default())?.listen(listener))
+        Self::listen(config, listener, service, Input::default())
     }
 
     /// As [`Self::start`], for a node that was removed and whose service has kept its state. The sidecar calls
@@ -74,13 +74,23 @@ impl Sidecar {
             is_outdated: true,
             ..Input::default()
         };
-        Ok(Self::assemble(config, service, input)?.listen(listener))
+        Self::listen(config, listener, service, input)
     }
 
-    fn listen(self, listener: TcpListener) -> Self {
-        let check = self.readiness();
-        self.server.serve(listener, Services::default(), check);
-        self
+    fn listen(
+        config: AgentConfig,
+        listener: TcpListener,
+        service: impl Service,
+        input: Input,
+    ) -> Result<Self, StartError> {
+        // `serve` fails the node if it cannot read the address either.
+        if let Ok(address) = listener.local_addr() {
+            config.check_listener(address).map_err(AgentError::from)?;
+        }
+        let sidecar = Self::assemble(config, service, input)?;
+        let check = sidecar.readiness();
+        sidecar.server.serve(listener, Services::default(), check);
+        Ok(sidecar)
     }
 
     /// As [`Self::start`], on the connections of a simulated network.

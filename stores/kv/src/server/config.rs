@@ -34,6 +34,9 @@ pub struct KvConfig {
     pub shadow_reads: Option<NonZeroU32>,
     /// How connections are made. With [`Dial::tls`], the listener uses the same credentials.
     pub dial: Dial,
+    /// Allows plaintext on a `listen` address other than loopback; see
+    /// [`annulus_agent::AgentConfig::insecure`].
+    pub insecure: bool,
     /// For tests: a delay in milliseconds before this node stores replicated writes, or records fetched
     /// to repair a complete replica. Default 0.
     #[doc(hidden)]
@@ -64,6 +67,7 @@ impl KvConfig {
             copy_limits: CopyLimits::default(),
             shadow_reads: None,
             dial: Dial::default(),
+            insecure: false,
             replicate_delay_ms: 0,
         }
     }

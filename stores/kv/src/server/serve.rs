@@ -140,7 +140,9 @@ impl Server {
             }
             None => None,
         };
-        let gate = agent_config(&config, endpoint.clone()).gate(limits)?;
+        let agent = agent_config(&config, endpoint.clone());
+        agent.check_listener(address).map_err(AgentError::from)?;
+        let gate = agent.gate(limits)?;
         let store = open_store(&config, options).await?;
         let started = Self::assemble(&config, gate, endpoint, store, address)?;
         let Self { node, server, .. } = &started;
@@ -315,6 +317,7 @@ fn agent_config(config: &KvConfig, endpoint: Endpoint) -> AgentConfig {
     agent.copy_limits = config.copy_limits;
     agent.shadow_reads = config.shadow_reads;
     agent.dial = config.dial.clone();
+    agent.insecure = config.insecure;
     agent
 }
 
