@@ -157,6 +157,9 @@ pub struct KvLoadArgs {
     /// Load only the N most popular keys before --run [default: all]
     #[arg(long, value_name = "N", requires = "run")]
     pub preload: Option<usize>,
+    /// Replace or delete real values too, without reading the keys first
+    #[arg(long)]
+    pub overwrite: bool,
 }
 
 fn parse_exponent(text: &str) -> Result<f64, String> {
@@ -512,6 +515,9 @@ async fn load(global: &Global, args: &KvLoadArgs) -> Result {
             .zipf(exponent, args.hot_set)
             .map_err(|error| Failure::usage(error, "correct --zipf"))?;
     }
+    if !args.overwrite {
+        require_no_real_value(global, args, &load).await?;
+    }
     let count = load.keys_to_fill();
     let limits = Limits {
         deadline: BULK_TIMEOUT,
@@ -555,6 +561,24 @@ async fn load(global: &Global, args: &KvLoadArgs) -> Result {
             report.violations.join("\n    ")
         ),
         "if no other program writes these keys, report this as a bug",
+    ))
+}
+
+/// Refuses to replace a value that an earlier load did not write.
+async fn require_no_real_value(global: &Global, args: &KvLoadArgs, load: &Load) -> Result {
+    let (will_run, read) = (args.run.is_some(), AtomicUsize::new(0));
+    let finding = load.find_real_value(will_run, global.timeout, &read);
+    let found = with_progress(finding, &read, load.keys_to_write(will_run), "checked").await;
+    let Some(key) = found.map_err(failure)? else {
+        return Ok(());
+    };
+    Err(Failure::refused(
+        format!(
+            "key {} of ring {} has a value that `kv load` did not write",
+            key::show(&key),
+            args.ring
+        ),
+        "use other keys or another ring, or add --overwrite to replace and delete real values",
     ))
 }
 

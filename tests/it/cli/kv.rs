@@ -1,7 +1,7 @@
 //! What the `kv` commands print on a terminal and on a ring that is not a key-value ring, and how
 //! they export, import and downgrade data.
 
-use std::{fs::File, io::Read, net::TcpListener, process::Stdio};
+use std::{fs::File, io::Read, net::TcpListener, os::unix::fs::MetadataExt as _, process::Stdio};
 
 use annulus_tests::{
     cluster::{Cluster, NodePlan, RingPlan, STARTUP_TIMEOUT, Setup},
@@ -87,6 +87,51 @@ async fn kv_commands_on_a_ring_of_sidecars_are_refused_with_the_service_address(
     ] {
         run(line).await.refused(&["NotKvNode", &address]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn kv_load_keeps_real_values_and_other_users_cannot_read_them() {
+    let mut cluster = Cluster::start(crate::BINARY).await;
+    let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
+    cluster
+        .bootstrap_new_ring(RingPlan::small("r"), &nodes)
+        .await;
+    let run = async |line: &str| {
+        let line = line.replace("DIR", &cluster.dir().display().to_string());
+        let args: Vec<&str> = line.split(' ').collect();
+        cluster.annulus(&args).await
+    };
+    std::fs::write(cluster.dir().join("keys"), "a\nb\nkey-0000001\n").expect("a file");
+    // The second load finds only the values of the first.
+    let _ = run("kv load r --keys DIR/keys").await.done();
+    let _ = run("kv load r --keys DIR/keys").await.done();
+    let _ = run("kv put r key-0000001 real").await.done();
+    let _ = run("kv put r a real").await.done();
+    let _ = run("kv load r --keys DIR/keys")
+        .await
+        .refused(&["--overwrite"]);
+    let _ = run("kv delete r a").await.done();
+    for options in ["--count 2", "--keys DIR/keys --preload 1 --run 1s"] {
+        let ran = run(&format!("kv load r {options}")).await;
+        let _ = ran.refused(&["key-0000001", "--overwrite"]);
+    }
+    assert_eq!(run("kv get r key-0000001").await.done().stdout, "real");
+    let _ = run("kv load r --keys DIR/keys --overwrite").await.done();
+    assert_ne!(run("kv get r key-0000001").await.done().stdout, "real");
+
+    let mut dirs = vec![cluster.dir().to_owned()];
+    let mut closed = 0;
+    while let Some(dir) = dirs.pop() {
+        if dir.join("kv.redb").exists() || dir.join("store").exists() {
+            let mode = dir.metadata().expect("it exists").mode();
+            assert_eq!(mode & 0o007, 0, "{}", dir.display());
+            closed += 1;
+        } else if let Ok(entries) = dir.read_dir() {
+            dirs.extend(entries.map(|entry| entry.expect("an entry").path()));
+        }
+    }
+    assert_eq!(closed, cluster.servers.len() + nodes.len());
 }
 
 /// Starts a cluster with the empty rings `r` and `s`.

@@ -162,7 +162,7 @@ async fn kv_load_reports_its_partial_result_and_the_unreachable_node() {
     cluster
         .bootstrap_new_ring(RingPlan::small("half"), &NODES)
         .await;
-    let load = ["kv", "load", "half", "--count", "60"];
+    let load = ["kv", "load", "half", "--count", "60", "--overwrite"];
     let args = [&load[..], &["--timeout", "3s", "-o", "json"]].concat();
     let whole = cluster.annulus(&args).await.json();
     assert_eq!(whole["keys"], "60", "{whole}");

@@ -56,6 +56,9 @@ use crate::{
 
 /// How many violations are described in the report. All of them are counted.
 const VIOLATIONS_KEPT: usize = 20;
+/// Replicas confirm ownership in batches, so concurrent linearizable reads are cheaper.
+const CONCURRENT_READS: usize = 512;
+const READ_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The minimum value size in bytes. Each value identifies its run, key and write.
 pub const MIN_VALUE_BYTES: usize = 48;
 /// The maximum number of keys in one load.
@@ -343,6 +346,58 @@ impl Load {
         self
     }
 
+    /// Reads the keys that a fill writes, and returns one whose value no load has written. If the load
+    /// `will_run` and does not only read, this covers every key. Adds its progress to `read`.
+    ///
+    /// # Errors
+    /// A read was refused, or none has succeeded for `idle_timeout`.
+    pub async fn find_real_value(
+        &self,
+        will_run: bool,
+        idle_timeout: Duration,
+        read: &AtomicUsize,
+    ) -> Result<Option<Bytes>, Error> {
+        let count = self.keys_to_write(will_run);
+        let last_success = &std::sync::Mutex::new(Instant::now());
+        let indexes = (0..self.config.keys.len()).filter(|at| self.popularity.rank(*at) < count);
+        let reads = indexes.map(|index| async move {
+            let key = &self.config.keys[index];
+            loop {
+                let error = match self.client.get(key).await {
+                    Ok(found) => {
+                        *lock(last_success) = Instant::now();
+                        read.fetch_add(1, Relaxed);
+                        let real = found.value.filter(|value| !Values::is_synthetic(value));
+                        return Ok(real.map(|_| key.clone()));
+                    }
+                    Err(error) => error,
+                };
+                let is_transient = error.is_retryable() || error.is_unknown();
+                if !is_transient || lock(last_success).elapsed() >= idle_timeout {
+                    return Err(error);
+                }
+                sleep(READ_RETRY_DELAY).await;
+            }
+        });
+        let mut reads = stream::iter(reads).buffer_unordered(CONCURRENT_READS);
+        while let Some(found) = reads.next().await {
+            if let Some(key) = found? {
+                return Ok(Some(key));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The number of keys that [`Self::find_real_value`] reads.
+    #[must_use]
+    pub fn keys_to_write(&self, will_run: bool) -> usize {
+        if will_run && self.config.read_percent < 100 {
+            self.config.keys.len()
+        } else {
+            self.preload
+        }
+    }
+
     /// Writes every key once, or those of [`Self::preload`], in large batches.
     ///
     /// # Errors
@@ -495,8 +550,6 @@ impl Load {
         limits: impl Into<Limits>,
         read: &AtomicUsize,
     ) -> Report {
-        // Replicas confirm ownership in batches, so concurrent linearizable reads are cheaper.
-        const CONCURRENCY: usize = 512;
         let Limits { deadline, patience } = limits.into();
         let begun = Instant::now();
         // When the last read succeeded, in milliseconds since `begun`.
@@ -528,11 +581,11 @@ impl Load {
                             tracing::warn!(%key, %error, "the final check could not read a key");
                             return 1;
                         }
-                        Err(_) => sleep(Duration::from_millis(50)).await,
+                        Err(_) => sleep(READ_RETRY_DELAY).await,
                     }
                 }
             })
-            .buffer_unordered(CONCURRENCY)
+            .buffer_unordered(CONCURRENT_READS)
             .fold(0, |sum, unread| async move { sum + unread })
             .await;
         self.report(counts, unread)

@@ -4,6 +4,7 @@ use annulus_ring::Position;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::MIN_VALUE_BYTES;
 use crate::client::Found;
 
 /// Generates values that identify the write that stored them.
@@ -27,6 +28,21 @@ impl Values {
         let mut value = format!("{:016x}-{index}-{write}-", self.run).into_bytes();
         value.resize(self.bytes.max(value.len()), b'x');
         value.into()
+    }
+
+    /// Whether some run, with any value size, has made `value`.
+    pub fn is_synthetic(value: &[u8]) -> bool {
+        let parts: Vec<&[u8]> = value.splitn(4, |byte| *byte == b'-').collect();
+        let [run, index, write, padding] = parts[..] else {
+            return false;
+        };
+        let is_number = |part: &[u8]| !part.is_empty() && part.iter().all(u8::is_ascii_digit);
+        value.len() >= MIN_VALUE_BYTES
+            && run.len() == 16
+            && run.iter().all(u8::is_ascii_hexdigit)
+            && is_number(index)
+            && is_number(write)
+            && padding.iter().all(|byte| *byte == b'x')
     }
 
     /// The number of the write that stored `value`, if this run wrote it to this key.
@@ -201,6 +217,17 @@ mod tests {
     use annulus_ring::Epoch;
 
     use super::*;
+
+    #[test]
+    fn only_the_values_of_a_load_are_synthetic() {
+        let made = Values::new(MIN_VALUE_BYTES).make(12, 3);
+        assert!(Values::is_synthetic(&made));
+        let longer = [&made[..], b"y"].concat();
+        let uuid = b"0a1b2c3d-1111-2222-3333-444455556666-with-a-long-suffix";
+        for real in [&b""[..], b"real", &made[..22], &longer, uuid] {
+            assert!(!Values::is_synthetic(real), "{}", real.escape_ascii());
+        }
+    }
 
     struct Case {
         values: Values,
