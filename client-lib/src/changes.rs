@@ -3,15 +3,24 @@
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
+    time::Duration,
 };
 
 use annulus_ring::{
-    Lookup, NodeId, RangeSet, RingName, Slot, SlotTable, Step, TransitionId, placement,
+    Layout, Lookup, NodeId, RangeSet, RingName, Slot, SlotTable, Step, TransitionId, placement,
 };
 use futures::{Stream, stream};
-use tokio::{sync::watch, task::JoinHandle};
+use tokio::{
+    sync::watch,
+    task::JoinHandle,
+    time::{Instant, timeout_at},
+};
 
-use crate::{client::Client, current::EpochRef};
+use crate::{client::Client, current::EpochRef, history::Event};
+
+/// How long [`Client::on_ranges`] fetches skipped epochs. Lookups already use the newest one meanwhile, so
+/// a loss must not wait for a server.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most significant difference between two snapshots. If epochs were skipped, only the first and last
 /// snapshots are compared.
@@ -43,7 +52,8 @@ pub struct Change {
     pub to: Arc<Lookup>,
 }
 
-/// The hash ranges for which a node started or stopped serving reads.
+/// The hash ranges for which a node started or stopped serving reads. Apply `lost` first, because
+/// [`Change::ranges`] puts a range in both sets if the node may have lost and regained it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ranges {
     /// Ranges that the node now serves and did not serve before.
@@ -104,14 +114,56 @@ impl Change {
     }
 
     /// Returns the ranges for which `node` started or stopped serving reads. O(slots).
+    ///
+    /// If epochs were skipped, or the generation or hash changed, all its old ranges are lost and all its
+    /// new ones gained. [`Client::on_ranges`] fetches skipped epochs, and so reports less.
     #[must_use]
     pub fn ranges(&self, node: &NodeId) -> Ranges {
         let before = self.from.as_deref().map(|from| read_by(from, node));
         let (before, now) = (before.unwrap_or_default(), read_by(&self.to, node));
+        if !self.is_continuous() {
+            return Ranges {
+                gained: now,
+                lost: before,
+            };
+        }
         Ranges {
             gained: now.difference(&before),
             lost: before.difference(&now),
         }
+    }
+
+    /// Whether a range that a node has in both snapshots kept its keys and never left that node.
+    fn is_continuous(&self) -> bool {
+        let hashing = |layout: &Layout| (layout.hash, layout.seed, layout.hash_tags());
+        self.from.as_ref().is_some_and(|from| {
+            let (old, new) = (from.snapshot(), self.to.snapshot());
+            old.generation == new.generation
+                && new.epoch.0.saturating_sub(old.epoch.0) <= 1
+                && hashing(&old.layout) == hashing(&new.layout)
+        })
+    }
+
+    /// Reports this change as one step per epoch. The last step spans the epochs that are unavailable.
+    async fn replay(mut self, client: &Client, mut report: impl FnMut(&Self)) {
+        let (generation, last) = (self.to.snapshot().generation, self.to.epoch());
+        let in_generation = |table: &Lookup| table.snapshot().generation == generation;
+        if let Some(mut from) = self.from.clone().filter(|from| in_generation(from)) {
+            let (mut history, deadline) = (None, Instant::now() + REPLAY_TIMEOUT);
+            while from.epoch().next() < last {
+                let history = history.get_or_insert_with(|| client.history(from.epoch().next()));
+                let to = match timeout_at(deadline, history.next()).await {
+                    Ok(Ok(Event::Snapshot(next))) if in_generation(next.table()) => {
+                        Arc::clone(next.table())
+                    }
+                    Ok(_) | Err(_) => break,
+                };
+                let from = Some(std::mem::replace(&mut from, Arc::clone(&to)));
+                report(&Self { from, to });
+            }
+            self.from = Some(from);
+        }
+        report(&self);
     }
 }
 
@@ -198,6 +250,10 @@ impl Client {
     /// Calls `callback` whenever the ranges that `node` serves change, starting with its current ranges.
     /// Use this to discard local state for lost ranges.
     ///
+    /// It reports every loss, even of a range that has since returned, because it fetches the epochs that
+    /// the client skipped. If it cannot get them within 2 s, or the generation or hash changed, one call
+    /// reports all old ranges as lost, and the next all new ones as gained. No call has a range in both.
+    ///
     /// Calls run one at a time on the client's runtime, so `callback` must not block. If it panics, the
     /// panic is reported in [`Client::status`] and later changes are still delivered.
     ///
@@ -208,20 +264,28 @@ impl Client {
         node: NodeId,
         mut callback: impl FnMut(&RingName, Ranges) + Send + 'static,
     ) -> Callback {
-        let mut changes = self.changes();
+        let (client, mut changes) = (self.clone(), self.changes());
         Callback(tokio::spawn(async move {
-            loop {
-                let change = changes.next().await;
-                let ranges = change.ranges(&node);
-                if ranges != Ranges::default() {
+            let mut report = |change: &Change| {
+                let (mut first, mut second) = (change.ranges(&node), Ranges::default());
+                if !change.is_continuous() {
+                    second.gained = std::mem::take(&mut first.gained);
+                }
+                for ranges in [first, second] {
+                    if ranges == Ranges::default() {
+                        continue;
+                    }
                     let ring = &change.to.snapshot().ring;
                     if catch_unwind(AssertUnwindSafe(|| callback(ring, ranges))).is_err() {
                         let epoch = change.to.epoch();
                         let error = format!("the on_ranges callback panicked at epoch {epoch}");
-                        changes.client.status_cell().record_error(&error);
+                        client.status_cell().record_error(&error);
                         tracing::error!(%ring, %node, "{error}");
                     }
                 }
+            };
+            loop {
+                changes.next().await.replay(&client, &mut report).await;
             }
         }))
     }

@@ -13,7 +13,8 @@ type Change struct {
 	// Joined, Left and Altered hold sorted node IDs. A member is altered if any of its fields changed.
 	Joined, Left, Altered []string
 	// Moved holds the slots whose read set has other nodes or another order. If the slot count changed,
-	// they are slots of the larger table.
+	// they are slots of the larger table. It holds every slot if epochs were skipped, because a slot may
+	// have left and returned meanwhile, and if the generation or the hash changed.
 	Moved []int
 }
 
@@ -34,6 +35,8 @@ func (c *Client) Changes(ctx context.Context) iter.Seq[Change] {
 
 func diff(before, after *Table) Change {
 	change := Change{Before: before, After: after}
+	continuous := before != nil && before.hasher == after.hasher &&
+		before.Version().Generation == after.Version().Generation && after.Version().Epoch <= before.Version().Epoch+1
 	if before == nil {
 		before = &Table{owners: []*Member{nil}}
 	}
@@ -53,7 +56,7 @@ func diff(before, after *Table) Change {
 	sameNode := func(a, b *Member) bool { return a == b || a.NodeID == b.NodeID }
 	for slot := range slots {
 		from, to := before.ReadSet(slot/(slots/before.Slots())), after.ReadSet(slot/(slots/after.Slots()))
-		if !slices.EqualFunc(from, to, sameNode) {
+		if !continuous || !slices.EqualFunc(from, to, sameNode) {
 			change.Moved = append(change.Moved, slot)
 		}
 	}

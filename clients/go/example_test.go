@@ -55,14 +55,13 @@ func ExampleClient_Lookup() {
 func ExampleClient_Changes() {
 	ring := annulustest.NewRing(annulustest.Config{}, annulustest.Members("n1", "n2")...)
 	changes := ring.Client().Changes(context.Background())
-	ring.Advance(annulustest.Members("n1", "n2", "n3")...)
 	ring.Advance(annulus.Member{NodeID: "n2", Down: true}, annulus.Member{NodeID: "n3"})
 
 	for change := range changes {
 		fmt.Println(change.After.Version(), change.Joined, change.Left, change.Altered, len(change.Moved))
 		break
 	}
-	// Output: 1/3 [n3] [n1] [n2] 168
+	// Output: 1/2 [n3] [n1] [n2] 168
 }
 
 func ExampleRouter_Do() {

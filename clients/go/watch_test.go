@@ -274,3 +274,16 @@ func TestBadConfigurationsFailAtOnce(t *testing.T) {
 		}
 	}
 }
+
+func TestEverySlotMovesAcrossSkippedEpochsANewGenerationOrAnotherHash(t *testing.T) {
+	table := func(epoch, generation, seed uint64) *Table {
+		s := testSnapshot(epoch, nil)
+		s.Header.Generation, s.Header.Seed = generation, seed
+		return open(must(s.Encode()), "users")
+	}
+	before := table(1, 1, 0)
+	equal(t, "next epoch", len(diff(before, table(2, 1, 0)).Moved), 0)
+	equal(t, "skipped epoch", len(diff(before, table(3, 1, 0)).Moved), 2)
+	equal(t, "new generation", len(diff(before, table(2, 2, 0)).Moved), 2)
+	equal(t, "another seed", len(diff(before, table(2, 1, 7)).Moved), 2)
+}

@@ -145,7 +145,10 @@ export interface Change {
   readonly left: readonly string[];
   /** Nodes of both whose entry differs. */
   readonly altered: readonly string[];
-  /** Slots (of the finer table) that are read elsewhere, or in another order. */
+  /**
+   * Slots (of the finer table) that are read elsewhere, or in another order. Every slot if epochs were skipped,
+   * because one may have left and returned, and if the generation or hash changed.
+   */
   readonly moved: readonly number[];
 }
 

@@ -9,9 +9,9 @@ use std::{
 };
 
 use annulus_client::{
-    AdminError, Client, DecodeError, SnapshotRefused,
+    AdminError, Client, DecodeError, Ranges, SnapshotRefused,
     history::{Event, GapCause, History, HistoryError},
-    ring::{Checksum, Epoch, Generation, Snapshot},
+    ring::{Checksum, Epoch, Generation, NodeId, RangeSet, Snapshot},
     testing::TestRing,
     v1,
 };
@@ -317,4 +317,51 @@ async fn canceling_next_loses_no_event_and_no_progress() {
     })
     .await;
     assert_eq!(events, [None, Some(4), Some(5), Some(6)]);
+}
+
+/// The ranges of node `a` at epoch 1, and the next `count` calls of `on_ranges` after the watch has jumped
+/// to `next`. Epochs 1 and 4 have the same slots, and `a` lacks different ones at 2 and 3.
+async fn range_calls(
+    stored: impl Fn(v1::GetSnapshotRequest) -> Stored + Send + Sync + 'static,
+    next: v1::SnapshotBytes,
+    count: usize,
+) -> (RangeSet, Vec<Ranges>) {
+    let server = server(bytes(1), stored).await;
+    let (called, mut calls) = tokio::sync::mpsc::unbounded_channel();
+    let _callback = client_of(&server).on_ranges(NodeId::new("a").unwrap(), move |_, ranges| {
+        called.send(ranges).unwrap();
+    });
+    let held = within(calls.recv()).await.unwrap().unwrap().gained;
+    server.send(stub::Event::Full(next));
+    let mut found = Vec::new();
+    for _ in 0..count {
+        found.push(within(calls.recv()).await.expect("a call").unwrap());
+    }
+    (held, found)
+}
+
+#[tokio::test]
+async fn ranges_that_left_and_returned_in_skipped_epochs_are_reported() {
+    let (held, calls) = range_calls(storing(1..=4), bytes(4), 3).await;
+    let mut now = held.clone();
+    for call in &calls {
+        assert!(!call.lost.is_empty() && call.lost != now, "{call:?}");
+        now = now.difference(&call.lost).union(&call.gained);
+    }
+    assert_eq!(now, held);
+}
+
+#[tokio::test]
+async fn without_the_skipped_epochs_all_ranges_are_lost_and_then_gained() {
+    let unavailable = |_| Err(Status::unavailable("stub"));
+    let restored = next_generation(1..=1).remove(0);
+    for (held, calls) in [
+        range_calls(storing(4..=4), bytes(4), 2).await,
+        range_calls(unavailable, bytes(4), 2).await,
+        range_calls(storing(1..=1), restored, 2).await,
+    ] {
+        let (mut lost, mut gained) = (Ranges::default(), Ranges::default());
+        (lost.lost, gained.gained) = (held.clone(), held);
+        assert_eq!(calls, [lost, gained]);
+    }
 }
