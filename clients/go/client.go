@@ -77,7 +77,16 @@ func New(config Config) (*Client, error) {
 		}
 	}
 	if config.CacheDir != "" {
+		source := c.status.Source
+		exported, clusterID := c.table.Load(), c.clusterID
 		c.loadCache()
+		if err := c.loadRevocations(c.clusterID); err != nil {
+			// Without the list, the cached snapshot could lead to a revoked node.
+			c.record(err)
+			c.config.Logger.Warn("ignoring the cached snapshot", "error", err)
+			c.table.Store(exported)
+			c.clusterID, c.status.Source = clusterID, source
+		}
 	}
 	if len(c.config.Endpoints) > 0 {
 		c.tasks.Go(newWatcher(c).run)

@@ -19,7 +19,8 @@ type Config struct {
 	// Endpoints are servers or relays, as host:port. An item may be a comma-separated list.
 	Endpoints []string
 	Ring      string
-	// CacheDir keeps the last two snapshots, so that the client can start without a server.
+	// CacheDir keeps the last two snapshots, so that the client can start without a server. With TLS, it
+	// also keeps the revocations.
 	CacheDir string
 	// File is a snapshot from `annulus ring export`. It is read once.
 	File string

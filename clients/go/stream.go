@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"annulus.invalid/client/annulusv1"
+	"annulus.invalid/client/internal/dial"
 	"annulus.invalid/client/internal/snapshot"
 )
 
@@ -134,6 +135,7 @@ func (s *stream) handle(event *annulusv1.WatchEvent) (err error) {
 		s.report()
 		return nil
 	}
+	defer s.saveRevocations()
 	switch event := event.Event.(type) {
 	case *annulusv1.WatchEvent_Servers:
 		return s.learn(event.Servers)
@@ -202,7 +204,12 @@ func (s *stream) learn(list *annulusv1.ServerList) error {
 	if held := c.held().Ref().GetGeneration(); list.GetGeneration() < held {
 		return fmt.Errorf("the server has generation %d of the ring, expected at least %d", list.GetGeneration(), held)
 	}
+	// Another client may have saved a newer list. The sender's replaces a damaged one.
+	_ = c.loadRevocations(list.GetClusterId())
 	c.config.TLS.LearnRevocations(list.GetRevocations())
+	if c.savesRevocations() && list.GetRevocations() != nil && !dial.IsOlder(list.GetRevocations(), s.unsaved.GetRevocations()) {
+		s.unsaved = list
+	}
 	if s.servers.Learn(list.GetGeneration(), list.GetLogIndex(), list.GetEndpoints()) {
 		s.serversChanged = true
 	}

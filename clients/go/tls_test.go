@@ -118,6 +118,34 @@ func TestARevokedPeerIsDisconnectedAndAnOlderListDoesNotRestoreIt(t *testing.T) 
 	server.accept(t)
 }
 
+func TestRevocationsSurviveARestart(t *testing.T) {
+	ca, dir := newTestCA(t), t.TempDir()
+	restart := func(server *fakeServer) *Client {
+		config := ca.config()
+		config.CacheDir = dir
+		return start(t, config, server)
+	}
+	honest := ca.server(t, "server/s1", time.Hour)
+	learn := func(c *Client, version uint64, revoked ...string) {
+		list := &annulusv1.Revocations{Identities: revoked, Version: version}
+		honest.accept(t).send(servers(&annulusv1.ServerList{ClusterId: testCluster, Generation: 1, Revocations: list}), full(testHistory(int(version))[version-1]))
+		eventually(t, "the snapshot", func() bool { return c.Status().Version.Epoch == version })
+		c.Close()
+	}
+	learn(restart(honest), 1, "relay/r1")
+	relay := ca.server(t, "relay/r1", time.Hour)
+	c := restart(relay)
+	failsWith(t, c, "relay/r1 is revoked")
+	c.Close()
+
+	os.Truncate(c.revocationsPath(testCluster), 0)
+	c = restart(honest)
+	equal(t, "source without the list", c.Status().Source, "none")
+	learn(c, 2)
+	equal(t, "source with the list", restart(relay).Status().Source, "disk")
+	relay.accept(t)
+}
+
 func TestAConnectionEndsWhenThePeersCertificateExpires(t *testing.T) {
 	t.Parallel()
 	ca := newTestCA(t)

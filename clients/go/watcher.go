@@ -38,6 +38,9 @@ type watcher struct {
 	failures    map[string]error
 	nextWarning time.Time
 	cacheFailed bool
+	// unsaved has the revocations that are not yet in the cache directory.
+	unsaved           *annulusv1.ServerList
+	revocationsFailed bool
 }
 
 func newWatcher(c *Client) *watcher {

@@ -102,7 +102,7 @@ func (t *TLS) LearnRevocations(list *annulusv1.Revocations) {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if cmp.Or(cmp.Compare(list.History, t.revoked.GetHistory()), cmp.Compare(list.Version, t.revoked.GetVersion())) < 0 {
+	if IsOlder(list, t.revoked) {
 		return
 	}
 	t.revoked = list
@@ -111,6 +111,11 @@ func (t *TLS) LearnRevocations(list *annulusv1.Revocations) {
 			conn.Conn.Close()
 		}
 	}
+}
+
+// IsOlder orders lists by restore number, and then by version.
+func IsOlder(list, other *annulusv1.Revocations) bool {
+	return cmp.Or(cmp.Compare(list.GetHistory(), other.GetHistory()), cmp.Compare(list.GetVersion(), other.GetVersion())) < 0
 }
 
 // admit records the peer of a connection, unless it is revoked.
