@@ -9,10 +9,11 @@ import * as messages from './messages.js';
 import { MAX_MS, needMs, withDefaults } from './options.js';
 import { Refresh } from './refresh.js';
 import { Refused } from './refused.js';
+import { Revocations } from './revocations.js';
 import { Servers } from './servers.js';
 import { SlotKeys } from './slot-keys.js';
 import { endpointIsGood, nameIsGood } from './snapshot.js';
-import { HANDSHAKE_MS, openChannel, secureContext } from './tls.js';
+import { HANDSHAKE_MS, Peer, openChannel, secureContext } from './tls.js';
 import { Malformed } from './wire.js';
 
 /**
@@ -96,6 +97,7 @@ export class Client {
   #current;
   #keep;
   #outage;
+  #revoked;
   #servers;
   #slotKeys = new SlotKeys();
   #refresh = new Refresh();
@@ -134,6 +136,8 @@ export class Client {
     this.#keep = directory === null ? null : new Keep(directory, ring);
     if (file !== null) this.#offerFile(file, 'file');
     if (this.#keep !== null) this.#startFromDisk(this.#keep);
+    this.#revoked = new Revocations(this.#options.tls === null ? null : directory);
+    this.#revoked.learn(this.#current.table?.snapshot.clusterId ?? clusterId ?? '');
     if (this.#endpoints.length) this.#watching = this.#watch();
   }
 
@@ -369,7 +373,8 @@ export class Client {
     const clusterId = Buffer.from(this.#current.table?.snapshot.clusterId ?? '', 'hex');
     const request = messages.WATCH_REQUEST.encode({ ...asked, clusterId, listServers: true });
     const { tls, connectTimeoutMs } = this.#options;
-    const channel = openChannel(endpoint, CHANNEL, tls);
+    const peer = new Peer(this.#revoked);
+    const channel = openChannel(endpoint, CHANNEL, tls, peer);
     const call = channel.makeServerStreamRequest(WATCH, asIs, asIs, request);
     // The loop below throws what ends the stream. What comes after the loop was left is nobody's.
     call.on('error', () => {});
@@ -390,6 +395,9 @@ export class Client {
       for await (const bytes of call) {
         patience.extend(this.#options.silenceMs);
         const farewell = await this.#take(bytes, channel, endpoint);
+        await this.#revoked.save();
+        const refusal = peer.refusal();
+        if (refusal) throw refusal;
         if (farewell !== null) return farewell;
       }
       throw new Error('ended the stream');
@@ -411,6 +419,7 @@ export class Client {
     const event = decoded(messages.WATCH_EVENT, bytes);
     if (event.servers !== null) {
       this.#current.checkServer(event.servers);
+      this.#revoked.learn(Buffer.from(event.servers.clusterId).toString('hex'), event.servers.revocations);
       this.#servers.learn(event.servers);
       this.#outage.track(this.#servers.groups().flat());
       return null;
@@ -538,8 +547,16 @@ export function difference(before, after) {
   // Of the finer table, where the two are cut differently.
   const names = (table, slot) =>
     table === null ? null : table.nodesOf(Math.floor((slot * table.slotCount) / count)).map((node) => node.nodeId);
+  const continuous =
+    before !== null &&
+    after.place.epoch <= before.place.epoch + 1n &&
+    ['generation', 'hash', 'hashTags', 'seed'].every((name) => before.snapshot[name] === after.snapshot[name]);
   const moved = [];
   for (let slot = 0; slot < count; slot++) {
+    if (!continuous) {
+      moved.push(slot);
+      continue;
+    }
     if (before?.slotCount === after.slotCount && before.nodesOf(slot) === after.nodesOf(slot)) continue;
     const were = names(before, slot), are = names(after, slot);
     if (were?.length !== are.length || were.some((name, at) => name !== are[at])) moved.push(slot);

@@ -15,6 +15,8 @@ export const MAX_RF = 7;
 const MAX_SECTIONS = 1 + MAX_MEMBERS + 2 * (2 ** MAX_SLOT_BITS / SLOTS_PER_SECTION);
 /** Most other endpoints that a server's farewell may name and have read. */
 const MAX_HINTS = 1_000;
+/** Far above the servers' limit, so that a later release can raise it. */
+const MAX_REVOKED = 100_000;
 
 export const LAYOUT_SLOTS = 1;
 /**
@@ -148,11 +150,18 @@ const BYE = new Shape('Bye', {
   3: one('retryAfterMs', 'u32'),
 });
 
-const SERVER_LIST = new Shape('ServerList', {
+const REVOCATIONS = new Shape('Revocations', {
+  1: list('identities', 'text', MAX_REVOKED),
+  2: one('history', 'u64'),
+  3: one('version', 'u64'),
+});
+
+export const SERVER_LIST = new Shape('ServerList', {
   1: one('clusterId', 'bytes'),
   2: one('generation', 'u64'),
   3: list('endpoints', 'text', MAX_HINTS),
   4: one('logIndex', 'u64'),
+  5: one('revocations', REVOCATIONS),
 });
 
 export const WATCH_REQUEST = new Shape('WatchRequest', {

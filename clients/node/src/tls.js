@@ -58,28 +58,55 @@ function checkHost(host, certificate) {
   return checkServerIdentity(host, { ...certificate, subject: { ...certificate.subject, CN: '' } });
 }
 
-/** @param {import('node:tls').PeerCertificate} certificate */
-function checkRole({ subjectaltname = '' }) {
-  // Node.js escapes commas within a name, so splitting is safe.
-  const found = subjectaltname.split(', ').filter((name) => /^URI:"?annulus:\/\//.test(name));
-  if (found.length === 1 && /^URI:annulus:\/\/(server|relay)\//.test(found[0])) return undefined;
-  const identity = found.join(', ') || 'no identity';
-  return new Error(`wrong role: the certificate is for ${identity}, expected role server or relay`);
+/** The other end of one channel. */
+export class Peer {
+  #revoked;
+  /** `ROLE/NAME`, or null without a TLS handshake. @type {string | null} */
+  #identity = null;
+  #expiresMs = Infinity;
+
+  /** @param {{ has(identity: string): boolean }} revoked */
+  constructor(revoked) {
+    this.#revoked = revoked;
+  }
+
+  /** Records the peer, and returns why it is refused. @param {import('node:tls').PeerCertificate} certificate */
+  admit({ subjectaltname = '', valid_to: validTo }) {
+    // Node.js escapes commas within a name, so splitting is safe.
+    const found = subjectaltname.split(', ').filter((name) => /^URI:"?annulus:\/\//.test(name));
+    const match = found.length === 1 ? /^URI:annulus:\/\/((?:server|relay)\/[^?]*)/.exec(found[0]) : null;
+    if (match === null) {
+      const identity = found.join(', ') || 'no identity';
+      return new Error(`wrong role: the certificate is for ${identity}, expected role server or relay`);
+    }
+    this.#identity = match[1];
+    this.#expiresMs = Date.parse(validTo);
+    return this.refusal();
+  }
+
+  /** An error if the peer is revoked, or its certificate has expired. */
+  refusal() {
+    const identity = this.#identity;
+    if (identity === null) return undefined;
+    if (this.#revoked.has(identity)) return new Error(`the peer's identity ${identity} is revoked`);
+    return Date.now() > this.#expiresMs ? new Error(`the certificate of ${identity} has expired`) : undefined;
+  }
 }
 
 /**
  * A channel to a server or relay, with the current credentials.
  *
  * @param {string} endpoint @param {grpc.ChannelOptions} options @param {TlsFiles | null} files
+ * @param {Peer} peer
  */
-export function openChannel(endpoint, options, files) {
+export function openChannel(endpoint, options, files, peer) {
   // Without a scheme, a host named "unix" would be taken for one.
   const target = `dns:${endpoint}`;
   if (files === null) return new grpc.Client(target, grpc.credentials.createInsecure(), options);
   const host = endpoint.replace(/^\[|\]?:\d+$/g, '');
   const credentials = grpc.credentials.createFromSecureContext(secureContext(files), {
     rejectUnauthorized: true,
-    checkServerIdentity: (_, certificate) => checkHost(host, certificate) ?? checkRole(certificate),
+    checkServerIdentity: (_, certificate) => checkHost(host, certificate) ?? peer.admit(certificate),
   });
   // grpc-js always sends a server name, which must not be an IP address. The check above uses `host`.
   const name = isIP(host) ? { 'grpc.ssl_target_name_override': 'annulus.invalid' } : {};

@@ -42,6 +42,16 @@ test('changes and waits follow a test ring until it is closed', async () => {
   assert.ok((await next).done);
 });
 
+test('slots that left and returned in skipped epochs count as moved', async () => {
+  const ring = new TestRing(['a', 'b'], { slotBits: 4 });
+  const changes = ring.changes();
+  ring.markDown('a');
+  assert.deepEqual((await changes.next()).value.moved, []);
+  ring.join('c');
+  ring.remove('c');
+  assert.equal((await changes.next()).value.moved.length, 16);
+});
+
 test('the router follows a test ring to the next owner', async () => {
   const ring = new TestRing(['a', 'b']);
   const first = ring.lookup('k').owner.nodeId;

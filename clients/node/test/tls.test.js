@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { execFileSync, spawn, spawnSync } from 'node:child_process';
 import { once } from 'node:events';
-import { appendFileSync, copyFileSync, readFileSync } from 'node:fs';
+import { appendFileSync, copyFileSync, existsSync, readFileSync } from 'node:fs';
 import { join, resolve } from 'node:path';
 import { test } from 'node:test';
 import { inspect } from 'node:util';
@@ -37,7 +37,7 @@ async function cluster(t) {
   await until(() => spawnSync(BINARY, init.split(' '), { cwd }).status === 0);
   run(`ring create users --slot-bits 4 ${endpoints} ${flagsOf('root')}`);
   start(`kv serve --ring users --node n1 --zone z --listen ${node} --data-dir n1 ${endpoints} ${flagsOf('n1')}`);
-  return { cwd, issue, start, server, node };
+  return { cwd, issue, run, start, server, node };
 }
 
 async function refused(t, endpoint, tls, cause) {
@@ -49,7 +49,7 @@ async function refused(t, endpoint, tls, cause) {
 }
 
 test('mutual TLS', { skip: !BINARY && 'ANNULUS_BIN is not set' }, async (t) => {
-  const { cwd, issue, start, server, node } = await cluster(t);
+  const { cwd, issue, run, start, server, node } = await cluster(t);
   const app = issue('client', 'app');
 
   await t.test('a replaced certificate is used without a restart', async (t) => {
@@ -78,6 +78,27 @@ test('mutual TLS', { skip: !BINARY && 'ANNULUS_BIN is not set' }, async (t) => {
     const client = new Client(relay, 'users', { tls });
     t.after(() => client.close());
     assert.ok(await client.waitFor(1, 60_000), client.status().lastError);
+  });
+
+  await t.test('a revoked relay is refused after a restart', async (t) => {
+    issue('relay', 'leaked', '--host 127.0.0.1');
+    const [relay] = await freeEndpoints(1);
+    start(`relay --listen ${relay} --endpoints ${server} ${flagsOf('leaked')}`);
+    const options = { tls: app, directory: join(cwd, 'cache') };
+    const [first, ofRelay] = [server, relay].map((endpoint) => new Client(endpoint, 'users', options));
+    t.after(() => Promise.all([first.close(), ofRelay.close()]));
+    await until(() => first.status().place && ofRelay.status().endpoint);
+    await ofRelay.close();
+    run(`access revoke relay/leaked --endpoints ${server} ${flagsOf('root')}`);
+    // Programs in other languages can share the directory.
+    const name = `${first.table().snapshot.clusterId}.revocations`;
+    const saved = (dir) => (existsSync(join(cwd, dir, name)) ? readFileSync(join(cwd, dir, name), 'latin1') : '');
+    await until(() => saved('cache').includes('leaked') && saved('cache') === saved('n1/agent'));
+    await first.close();
+    const second = new Client(relay, 'users', options);
+    t.after(() => second.close());
+    await until(() => second.status().lastError ?? second.status().endpoint);
+    assert.match(second.status().lastError ?? 'connected', /relay\/leaked is revoked/);
   });
 
   for (const [endpoint, tls, cause] of [
