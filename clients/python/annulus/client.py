@@ -12,12 +12,13 @@ from typing import Any, Callable, Dict, Iterator, List, NamedTuple, Optional, Se
 from . import delta, forking, keep, messages
 from .endpoints import Outage, parse_endpoints
 from .refused import Refused
+from .revocations import Revocations
 from .route import Key, Route
 from .servers import Servers
 from .slot_keys import slot_key
 from .snapshot import EpochRef, Expect, Member, endpoint_is_good, name_is_good
 from .table import Lookup, Table
-from .tls import HANDSHAKE_SECONDS, Tls, open_channel
+from .tls import HANDSHAKE_SECONDS, MAX_TRIALS, Tls, check_peers, open_channel
 from .waiting import Waiters
 from .wire import Malformed
 
@@ -83,7 +84,8 @@ class Change(NamedTuple):
     left: Tuple[str, ...]
     # Nodes of both whose entry differs.
     altered: Tuple[str, ...]
-    # Slots (of the finer table) that are read elsewhere, or in another order.
+    # Slots (of the finer table) that are read elsewhere, or in another order. Every slot if epochs
+    # were skipped, because one may have left and returned, and if the generation or hash changed.
     moved: Tuple[int, ...]
 
 
@@ -99,7 +101,11 @@ def difference(before: Optional[Table], after: Table) -> Change:
         return [member.node_id for member in table.lists[slot * len(table.lists) // count]]
 
     slots: Sequence[int] = range(count)
-    if len(before.lists) == len(after.lists):
+    was, now = before.snapshot, after.snapshot
+    continuous = now.epoch <= was.epoch + 1 and (
+        (was.generation, was.hash, was.seed) == (now.generation, now.hash, now.seed)
+    )
+    if continuous and len(before.lists) == len(after.lists):
         # A table shares the lists that did not change with the one before it.
         slots = list(itertools.compress(slots, map(operator.is_not, before.lists, after.lists)))
 
@@ -112,7 +118,7 @@ def difference(before: Optional[Table], after: Table) -> Change:
         tuple(node for node in new if node not in old),
         tuple(node for node in old if node not in new),
         tuple(node for node in new if node in old and altered(node)),
-        tuple(slot for slot in slots if names(before, slot) != names(after, slot)),
+        tuple(slot for slot in slots if not continuous or names(before, slot) != names(after, slot)),
     )
 
 
@@ -177,6 +183,9 @@ class Client:
         # What the server of the stream was told, and took.
         self._told: Optional[EpochRef] = None
         self._keep = None if directory is None else keep.Keep(directory, ring)
+        self._revoked = Revocations(directory if tls else None)
+        # Trial handshakes before the next connection. It doubles while connections fail.
+        self._trials = 1
         self._call: Any = None
         # Ends the watch thread, on close and around a fork.
         self._stop = threading.Event()
@@ -194,6 +203,8 @@ class Client:
             self._offer(keep.read(Path(file)), "file", _written(Path(file)))
         if self._keep is not None:
             self._start_from_disk(self._keep)
+        if self._cluster_id is not None:
+            self._revoked.learn(self._cluster_id)
         self._thread = threading.Thread(target=self._watch, name="annulus", daemon=True)
         if endpoints:
             self._thread.start()
@@ -495,7 +506,11 @@ class Client:
         if table is not None:
             request["cluster_id"] = bytes.fromhex(table.snapshot.cluster_id)
             request["have"] = table.place._asdict()  # type: ignore[assignment]
-        with open_channel(endpoint, options, self._tls, self._connect_timeout) as channel:
+        channel, peers = open_channel(
+            endpoint, options, self._tls, self._connect_timeout, self._revoked, self._trials
+        )
+        self._trials = min(2 * self._trials, MAX_TRIALS)
+        with channel:
             watch = channel.unary_stream("/annulus.v1.Watch/Watch")
             report = channel.unary_unary("/annulus.v1.Watch/ReportApplied")
             call = self._call = watch(messages.WATCH_REQUEST.encode(request))
@@ -511,7 +526,10 @@ class Client:
                 for raw in call:
                     self._resume_by = None
                     patience.extend(self._silence)
+                    self._trials = 1
                     farewell = self._take(raw, endpoint, report)
+                    self._revoked.save()
+                    check_peers(peers, self._revoked)
                     if farewell is not None:
                         return farewell
                 raise ConnectionError("ended the stream")
@@ -598,6 +616,7 @@ class Client:
             raise Refused("cluster", f"{found}; check the endpoints")
         if self._table is not None and generation < self._table.place.generation:
             raise ConnectionError(f"serves the outdated generation {generation} of the ring")
+        self._revoked.learn(cluster_id, servers["revocations"])
         self._servers.learn((generation, servers["log_index"]), servers["endpoints"])
         self._outage.track(self._servers.order())
 

@@ -15,6 +15,8 @@ MAX_RF = 7
 MAX_SECTIONS = 1 + MAX_MEMBERS + 2 * ((1 << MAX_SLOT_BITS) // SLOTS_PER_SECTION)
 # Most other endpoints that a server's farewell may name and have read.
 MAX_HINTS = 1_000
+# Far above the servers' limit, so that a later release can raise it.
+MAX_REVOKED = 100_000
 
 LAYOUT_SLOTS = 1
 JOINING = 1
@@ -160,6 +162,15 @@ BYE = Shape(
     },
 )
 
+REVOCATIONS = Shape(
+    "Revocations",
+    {
+        1: Field("identities", "text", most=MAX_REVOKED),
+        2: Field("history", "u64"),
+        3: Field("version", "u64"),
+    },
+)
+
 SERVER_LIST = Shape(
     "ServerList",
     {
@@ -167,6 +178,7 @@ SERVER_LIST = Shape(
         2: Field("generation", "u64"),
         3: Field("endpoints", "text", most=MAX_HINTS),
         4: Field("log_index", "u64"),
+        5: Field("revocations", REVOCATIONS),
     },
 )
 

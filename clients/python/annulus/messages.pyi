@@ -7,6 +7,7 @@ MAX_SLOT_BITS: int
 MAX_RF: int
 MAX_SECTIONS: int
 MAX_HINTS: int
+MAX_REVOKED: int
 LAYOUT_SLOTS: int
 JOINING: int
 STATES: dict[int, str]
@@ -27,6 +28,7 @@ SLOT_PAIRS: Shape
 DELTA: Shape
 PROGRESS: Shape
 BYE: Shape
+REVOCATIONS: Shape
 SERVER_LIST: Shape
 WATCH_REQUEST: Shape
 WATCH_EVENT: Shape

@@ -7,16 +7,19 @@ import os
 import re
 import socket
 import ssl
-from collections.abc import Sequence
+import time
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     import grpc
 
 # A server that many clients reconnect to at once needs time for their handshakes.
 HANDSHAKE_SECONDS = 5.0
+# The most trial handshakes before one connection.
+MAX_TRIALS = 8
 _SNAPSHOT_SOURCES = ("annulus://server/", "annulus://relay/")
 # Trusts an intermediate in the CA file. Python 3.9 has no name for this OpenSSL flag.
 _PARTIAL_CHAIN = 0x80000
@@ -53,6 +56,19 @@ class Tls:
         _context(self)
 
 
+class Peer(NamedTuple):
+    """A server or relay that has passed a trial handshake."""
+
+    # ROLE/NAME.
+    identity: str
+    # Unix time.
+    expires: float
+    # In PEM.
+    certificate: str
+    # The IP address that answered.
+    address: str
+
+
 def _context(tls: Tls) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -81,13 +97,14 @@ def _context(tls: Tls) -> ssl.SSLContext:
     return context
 
 
-def _check_server(tls: Tls, endpoint: str, timeout: float) -> None:
+def _check_server(tls: Tls, endpoint: str, timeout: float) -> Peer:
     """Makes a trial handshake, because grpcio hides the peer's certificate and TLS alerts."""
     host, _, port = endpoint.rpartition(":")
     host = host.strip("[]")
     context = _context(tls)
     with socket.create_connection((host, int(port)), timeout) as plain:
         plain.settimeout(HANDSHAKE_SECONDS)
+        address = plain.getpeername()[0]
         try:
             with context.wrap_socket(plain, server_hostname=host) as secure:
                 certificate: dict[str, Any] = secure.getpeercert() or {}
@@ -109,16 +126,59 @@ def _check_server(tls: Tls, endpoint: str, timeout: float) -> None:
         )
     if _ED25519_KEY in der:
         raise ConnectionError(f"the certificate of {found[0]} {_NO_ED25519}")
+    identity = found[0].removeprefix("annulus://").partition("?")[0]
+    expires = ssl.cert_time_to_seconds(certificate["notAfter"])
+    return Peer(identity, expires, ssl.DER_cert_to_PEM_cert(der), address)
+
+
+def check_peers(peers: Iterable[Peer], revoked: Container[str]) -> None:
+    """Raises ``ConnectionError`` if a peer is revoked, or its certificate has expired."""
+    for peer in peers:
+        if peer.identity in revoked:
+            raise ConnectionError(f"the peer's identity {peer.identity} is revoked")
+        if time.time() > peer.expires:
+            raise ConnectionError(f"the certificate of {peer.identity} has expired")
 
 
 def open_channel(
-    endpoint: str, options: Sequence[tuple[str, int]], tls: Tls | None, timeout: float
-) -> grpc.Channel:
-    """A channel to a server or relay, with the current credentials."""
+    endpoint: str,
+    options: Sequence[tuple[str, int]],
+    tls: Tls | None,
+    timeout: float,
+    revoked: Container[str],
+    trials: int,
+) -> tuple[grpc.Channel, list[Peer]]:
+    """A channel to a server or relay, with the current credentials, and its possible peers.
+
+    The channel trusts only the certificates that ``trials`` handshakes have checked. It
+    takes several to meet the servers behind a load balancer.
+    """
     import grpc
 
     if tls is None:
-        return grpc.insecure_channel(endpoint, options)
-    _check_server(tls, endpoint, timeout)
-    files = (Path(path).read_bytes() for path in (tls.ca, tls.key, tls.cert))
-    return grpc.secure_channel(endpoint, grpc.ssl_channel_credentials(*files), options)
+        return grpc.insecure_channel(endpoint, options), []
+    peers: list[Peer] = []
+    for _trial in range(trials):
+        try:
+            peer = _check_server(tls, endpoint, timeout)
+            check_peers([peer], revoked)
+        except OSError:
+            if not peers:
+                raise
+            break
+        peers.append(peer)
+    credentials = grpc.ssl_channel_credentials(
+        "".join({peer.certificate for peer in peers}).encode(),
+        Path(tls.key).read_bytes(),
+        Path(tls.cert).read_bytes(),
+    )
+    # gRPC might resolve the name to another server.
+    host, _, port = endpoint.rpartition(":")
+    address = peers[0].address
+    target = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+    name = ("grpc.ssl_target_name_override", host)
+    same = host.startswith("[") or host == address
+    channel = grpc.secure_channel(
+        target, credentials, [*options] if same else [*options, name]
+    )
+    return channel, peers

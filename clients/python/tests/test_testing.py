@@ -26,6 +26,15 @@ class Double(unittest.TestCase):
         self.assertEqual(ring.remove("n4"), 3)
         self.assertEqual((next(changes).left, owners(ring)), (("n4",), before))
 
+    def test_slots_that_left_and_returned_in_skipped_epochs_count_as_moved(self):
+        ring = FakeRing(["n1", "n2"], slot_bits=4)
+        changes = ring.changes()
+        ring.advance()
+        self.assertEqual(next(changes).moved, ())
+        ring.join("n3")
+        ring.remove("n3")
+        self.assertEqual(next(changes).moved, tuple(range(16)))
+
     def test_a_member_that_is_down_keeps_its_slots_and_is_tried_last(self):
         ring = FakeRing({"n1": "127.0.0.1:1", "n2": "127.0.0.1:2"}, rf=2)
         ring.assign("a", "n1")

@@ -1,13 +1,19 @@
 """Mutual TLS against a real server and node. Needs ANNULUS_BIN."""
 
+import itertools
+import socket
 import subprocess
 import tempfile
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
+import grpc
 from annulus import Client, Tls
 
 from .test_live import BINARY, free_ports, until
+from .test_watch import Server
 
 P256 = "ec -pkeyopt ec_paramgen_curve:P-256"
 
@@ -118,6 +124,75 @@ class MutualTls(unittest.TestCase):
             self.assert_refused(client, "unknown ca")
             tls.cert.write_bytes(self.app.cert.read_bytes())
             tls.key.write_bytes(self.app.key.read_bytes())
+            self.assertTrue(client.wait_for(1, 60), client.status())
+
+    def scripted(self, role, name, *scripts):
+        """Starts a server with this identity that sends the scripts' events."""
+        tls, handler = self.issue(role, name, "--host 127.0.0.1"), Server(*scripts)
+        server = grpc.server(ThreadPoolExecutor(4), handlers=[handler])
+        pair = (tls.key.read_bytes(), tls.cert.read_bytes())
+        credentials = grpc.ssl_server_credentials([pair])
+        port = server.add_secure_port("127.0.0.1:0", credentials)
+        server.start()
+        self.addCleanup(lambda: server.stop(None).wait())
+        return f"127.0.0.1:{port}", handler
+
+    def test_a_revoked_relay_is_refused_after_a_restart(self):
+        relay, handler = self.scripted("relay", "leaked")
+        cache = self.folder / "cache"
+        with Client(self.server, "users", cache, tls=self.app) as client:
+            self.assertTrue(client.wait_for(1, 60), client.status())
+            revoke = f"access revoke relay/leaked --endpoints {self.server}"
+            self.command(revoke, "root")
+            name = f"{client.table().snapshot.cluster_id}.revocations"
+            saved = cache / name
+            until(lambda: saved.exists() and b"leaked" in saved.read_bytes())
+        with Client(relay, "users", cache, tls=self.app) as client:
+            until(lambda: handler.requests or client.status().last_error)
+            self.assertEqual(handler.requests, [])
+            self.assertIn("relay/leaked is revoked", client.status().last_error)
+        # Programs in other languages can share the directory.
+        of_node = self.folder / "n1/agent" / name
+        until(lambda: of_node.exists() and of_node.read_bytes() == saved.read_bytes())
+
+    def test_a_stream_ends_when_its_peer_is_revoked(self):
+        revoked = {"identities": ["relay/open"], "version": 1}
+        event = {"servers": {"cluster_id": bytes(16), "revocations": revoked}}
+        relay, handler = self.scripted("relay", "open", [event])
+        with Client(relay, "users", tls=self.app) as client:
+            self.assert_refused(client, "relay/open is revoked")
+        self.assertEqual(len(handler.requests), 1)
+
+    def trials_reach(self, *endpoints):
+        """Sends the trial handshakes to these endpoints in turn, as a load balancer would."""
+        connect, turns = socket.create_connection, itertools.cycle(endpoints)
+        return mock.patch(
+            "socket.create_connection",
+            lambda _, timeout: connect(tuple(next(turns).split(":")), timeout),
+        )
+
+    def test_the_watch_trusts_only_a_certificate_that_was_checked(self):
+        other, handler = self.scripted("node", "n9")
+        with (
+            self.trials_reach(self.server),
+            Client(other, "users", tls=self.app) as client,
+        ):
+            until(lambda: handler.requests or client.status().last_error)
+            self.assertEqual(handler.requests, [])
+            self.assertIn("handshake", client.status().last_error.lower())
+
+    def test_the_watch_connects_through_a_load_balancer(self):
+        other, _ = self.scripted("relay", "behind")
+        with (
+            self.trials_reach(other, self.server),
+            Client(self.server, "users", tls=self.app) as client,
+        ):
+            self.assertTrue(client.wait_for(1, 60), client.status())
+
+    def test_a_relay_is_reached_by_its_name(self):
+        self.issue("relay", "named", "--host localhost --host 127.0.0.1")
+        relay = self.relay("named").replace("127.0.0.1", "localhost")
+        with Client(relay, "users", tls=self.app) as client:
             self.assertTrue(client.wait_for(1, 60), client.status())
 
     def test_a_refusal_names_its_cause(self):
