@@ -401,6 +401,7 @@ impl Shared {
             self.guard.drained(vec![slot], self.guard.view().seq).await;
             // Only a replica in the fork's term can use it. An older one checks all its records.
             let above = fork.filter(|fork| from.is_some_and(|held| held.reign == fork.reign));
+            let above = above.map(|fork| self.store.inner().common_position(slot, copy, fork));
             self.discard_divergent(&source, slot, copy, above).await?;
         }
         // Advance the watermark last: a watermark in the new term promises that no earlier write is

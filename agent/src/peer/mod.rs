@@ -436,13 +436,13 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<Chunks>, Status> {
         sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
         let request = request.into_inner();
-        let (slot, from) = (Slot(request.slot), request.from);
-        let source = self.source_stamp(request.stamp, 0, false)?;
+        let slot = Slot(request.slot);
+        let source = self.source_stamp(request.stamp.clone(), 0, false)?;
         // Locking before admission is safe here, because slots are never renumbered during a failover.
         let held = self.shared.numbering.hold().await;
         self.admit_fenced(slot, source, request.wave).await?;
         self.stream(held, Extent::Part, None, move |store| {
-            source::above(store, slot, from)
+            source::fenced_tail(store, &request)
         })
         .await
     }

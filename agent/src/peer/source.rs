@@ -3,7 +3,7 @@
 use annulus_proto::v1;
 use annulus_ring::{Position, Slot};
 
-use super::message;
+use super::{inherit::NO_BATCH, message};
 use crate::store::{Copy, Cut, RangeStore, Record, StoreError};
 
 /// What the chunks of one read carry besides records.
@@ -49,11 +49,16 @@ pub(super) fn whole(store: &dyn RangeStore, slot: Slot) -> Opened {
 }
 
 /// The records above `from`, or all of them if tombstones above it were collected.
-pub(super) fn above(store: &dyn RangeStore, slot: Slot, from: Option<v1::Position>) -> Opened {
-    let from = from.map(Position::from);
+fn above(store: &dyn RangeStore, slot: Slot, from: Option<Position>) -> Opened {
     with_floor(store, slot, |floor| {
         store.tail(slot, from.filter(|_| from >= floor))
     })
+}
+
+/// The records that a replica with this watermark may lack.
+fn lacking(store: &dyn RangeStore, slot: Slot, watermark: Option<Position>) -> Opened {
+    let common = watermark.map(|at| store.common_position(slot, Copy::Live, at));
+    above(store, slot, common)
 }
 
 /// An owner's response to `Tail`.
@@ -64,7 +69,22 @@ pub(super) fn tail(store: &dyn RangeStore, request: &v1::TailRequest) -> Opened 
     {
         store.collect(Copy::Live, &[(slot, floor)])?;
     }
-    let (cut, header) = above(store, slot, request.from)?;
+    let from = request.from.map(Position::from);
+    let held = store.watermark(slot, Copy::Live)?.held;
+    // A tail from a future term asks only for the floor.
+    let (cut, header) = match from.map(|at| at.reign) > held.map(|at| at.reign) {
+        true => above(store, slot, from)?,
+        false => lacking(store, slot, from)?,
+    };
     let fork = store.fork(slot)?;
     Ok((cut, Header { fork, ..header }))
+}
+
+/// A replica's response to `FencedTail`.
+pub(super) fn fenced_tail(store: &dyn RangeStore, request: &v1::FencedTailRequest) -> Opened {
+    let (slot, from) = (Slot(request.slot), request.from.map(Position::from));
+    match request.wave {
+        NO_BATCH => above(store, slot, from),
+        _ => lacking(store, slot, from),
+    }
 }

@@ -225,6 +225,17 @@ pub trait RangeStore: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// The position up to which a peer with this `watermark` is sure to hold all of this replica's records.
+    /// It must not block, or be above `watermark`. Tails begin there.
+    ///
+    /// It is lower if the replica has kept or received a former owner's unacknowledged records, which the
+    /// owner of the watermark's term may never have had. The default suits only a store that gives such
+    /// a record a new position before it lets a read return it.
+    fn common_position(&self, slot: Slot, copy: Copy, watermark: Position) -> Position {
+        let _ = (slot, copy);
+        watermark
+    }
+
     /// Returns a key's newest record in a replica, which may be a tombstone.
     ///
     /// # Errors

@@ -162,7 +162,7 @@ impl Admitted {
                 opened => opened,
             },
             Read::Tail(request) => source::tail(store, &request),
-            Read::FencedTail(request) => source::above(store, slot, request.from),
+            Read::FencedTail(request) => source::fenced_tail(store, &request),
             Read::Digest(request) => {
                 let at = shared.digest_now(store, subject, Some(required_cut(request.cut)?));
                 let at = at.map_err(failed)?;

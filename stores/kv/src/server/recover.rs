@@ -2,8 +2,8 @@
 //!
 //! If the node crashed between its local commit and the acknowledgement, it may be the only holder of its
 //! last records. A linearizable read must not return such a record until a quorum holds it, or a later
-//! read from another owner could miss it. So before the slot is served, all records above the last
-//! acknowledged position become pending again and are resent.
+//! read from another owner could miss it. So before the slot is served, all records that are not
+//! known to be acknowledged become pending again and are resent.
 
 use std::{
     collections::BTreeSet,
@@ -56,7 +56,7 @@ impl Node {
                 "this node has no live replica of slot {slot}"
             )))
         };
-        let (held, acknowledged) = self.store.live_positions(slot).ok_or_else(no_copy)?;
+        let (held, _) = self.store.live_positions(slot).ok_or_else(no_copy)?;
         let held = held.unwrap_or_default();
         if held.reign > reign {
             return Err(refuse(Cause::Stale { nodes: Vec::new() }));
@@ -68,16 +68,8 @@ impl Node {
                 .await
                 .map_err(|error| refuse(error.into()))?;
         }
-        // A replica with no acknowledged position was copied from its owner, so all of its records
-        // count as acknowledged.
-        let from = acknowledged.unwrap_or(held);
-        let highest = self.store.highest(slot);
-        let records = if highest.is_some_and(|highest| highest <= from) {
-            Vec::new()
-        } else {
-            let above = self.store.read(move |store| store.above(slot, Some(from)));
-            above.await.map_err(|error| refuse(error.into()))?
-        };
+        let records = self.store.unconfirmed(slot, self.guard.is_cache()).await;
+        let records = records.map_err(|error| refuse(error.into()))?;
         let unconfirmed: Vec<_> = records
             .into_iter()
             .map(|record| Write::new(lane.clone(), record, admission.clone()))

@@ -87,7 +87,7 @@ impl Node {
                 slot,
                 admission.copy,
                 records,
-                acknowledged,
+                acknowledged.map(|at| (reign, at)),
                 admission.clone(),
             )
             .await

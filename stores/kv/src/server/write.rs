@@ -212,7 +212,8 @@ impl Node {
             Write::new(lane.clone(), record, admission.clone())
         };
         let own = admission.own;
-        let submit = |writes: &[Arc<Write>], acknowledged| {
+        let submit = |writes: &[Arc<Write>], acknowledged: Option<Position>| {
+            let acknowledged = acknowledged.map(|at| (admission.reign, at));
             let records = writes.iter().map(|write| write.record.clone()).collect();
             let (node, submitted) = (self.clone(), writes.to_vec());
             // A write that fails while it is queued is still stored, so it stays in flight until then.

@@ -9,7 +9,10 @@ use annulus_agent::{
 use annulus_ring::{Position, SessionId, Slot};
 use bytes::Bytes;
 
-use super::rows::{Body, Extent, Summary};
+use super::{
+    lineage::Lineage,
+    rows::{Body, Extent, Summary},
+};
 
 /// The most ranges of positions that a replica tracks above its watermark. A copy delivers positions in
 /// no order. Forgetting the lowest ones only leaves a gap, which the copy's end or a repair closes.
@@ -17,7 +20,7 @@ const MAX_RANGES_ABOVE: usize = 1_024;
 
 /// What a record takes on disk at most, besides its value and its key.
 const RECORD_OVERHEAD: usize = 100;
-const AREA_ROW_BYTES: u64 = 200;
+const AREA_ROW_BYTES: u64 = 300;
 
 /// A replica's number in the catalog. It is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -112,8 +115,9 @@ pub(super) struct Area {
     pub held: Option<Position>,
     /// The watermark at the time when this node began its current ownership term.
     pub fork: Option<Position>,
-    /// Every write up to here is known to be acknowledged.
+    /// Every record up to here is known to be acknowledged, except for revived ones.
     pub acknowledged: Option<Position>,
+    pub lineage: Lineage,
     pub extent: Extent,
     /// The version index covers only the records above this position. A tail from below it scans the
     /// replica.
@@ -146,6 +150,7 @@ impl Area {
             held: None,
             fork: None,
             acknowledged: None,
+            lineage: Lineage::default(),
             extent,
             unindexed: None,
             size: Size::default(),
@@ -196,9 +201,10 @@ impl Area {
 
     /// Raises the watermark to at least `through`.
     pub fn took_through(&mut self, through: Position) {
-        if self.held.is_none_or(|held| held < through) {
-            self.held = Some(through);
+        if self.held.is_none_or(|held| held.reign < through.reign) {
+            self.enter_term(through);
         }
+        self.held = self.held.max(Some(through));
         self.absorb();
     }
 
@@ -223,13 +229,6 @@ impl Area {
     pub fn settled_before(&self, at: Position, margin: u64) -> Position {
         let before = Position::new(at.reign, at.seq.saturating_sub(margin));
         self.acknowledged.map_or(before, |known| known.min(before))
-    }
-
-    /// Records that every write up to `at` is acknowledged.
-    pub fn acknowledge(&mut self, at: Position) {
-        if self.acknowledged.is_none_or(|known| known < at) {
-            self.acknowledged = Some(at);
-        }
     }
 
     /// Advances the watermark over the received positions that follow it without a gap. Sequence

@@ -6,7 +6,7 @@ use std::{
 };
 
 use annulus_agent::store::{Copy, CopyCursor, Record, StoreError, Stray};
-use annulus_ring::{Position, Slot};
+use annulus_ring::{Epoch, Position, Slot};
 use bytes::Bytes;
 
 use super::{
@@ -85,7 +85,8 @@ pub(super) struct Merge {
     pub through: Option<Position>,
     /// Whether to mark the replica as completely copied.
     pub completes: bool,
-    pub acknowledged: Option<Position>,
+    /// An owner's term, and the position up to which its records are acknowledged.
+    pub acknowledged: Option<(Epoch, Position)>,
     /// A new collection floor, applied after the records and the watermark.
     pub collected: Option<Position>,
     /// Where the copy continues after these records.
@@ -179,7 +180,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Returns a replica's metadata for modification, and marks it to be written by [`Self::close`].
-    fn touch(&mut self, id: AreaId) -> &mut Area {
+    pub fn touch(&mut self, id: AreaId) -> &mut Area {
         let area = self
             .catalog
             .area_mut(id)
@@ -219,15 +220,15 @@ impl<'a> Batch<'a> {
         let cut = (merge.cursor.as_ref().map(|cursor| cursor.cut))
             .or(merge.through.filter(|_| merge.completes));
         let old = cut.map(|cut| self.touch(id).settled_before(cut, INDEXED_BEFORE_CUT));
-        self.take_in(id, &merge.records, old)?;
+        self.take_in(id, &merge.records, old, Area::note_revival)?;
         let area = self.touch(id);
         area.complete |= merge.completes;
         area.cursor = (merge.cursor.or(area.cursor.take())).filter(|_| !area.complete);
         if let Some(through) = merge.through {
             self.jump(id, through);
         }
-        if let Some(acknowledged) = merge.acknowledged {
-            self.touch(id).acknowledge(acknowledged);
+        if let Some((term, at)) = merge.acknowledged {
+            self.touch(id).acknowledge(term, at);
         }
         if let Some(floor) = merge.collected {
             self.raise_floor(id, floor);
@@ -237,15 +238,16 @@ impl<'a> Batch<'a> {
 
     /// As [`Self::merge`], but also stores records below the collection floor.
     pub fn restore(&mut self, slot: Slot, copy: Copy, records: &[Record]) -> Result<(), Fault> {
-        self.take_in(self.find(slot, copy)?, records, None)
+        self.take_in(self.find(slot, copy)?, records, None, |_, _| {})
     }
 
-    /// Stores records. Those up to `old` are left out of the version index.
+    /// Stores records. Those up to `old` are left out of the version index. Calls `on_new` for each that was lacking.
     pub fn take_in(
         &mut self,
         id: AreaId,
         records: &[Record],
         old: Option<Position>,
+        on_new: fn(&mut Area, Position),
     ) -> Result<(), Fault> {
         let area = self.touch(id);
         let live = area.role == Role::Live;
@@ -255,6 +257,9 @@ impl<'a> Batch<'a> {
         for record in records {
             let is_old = Some(record.version) <= old;
             let delta = self.store_row_if(id, record, are_new)?;
+            if delta.is_some() {
+                on_new(self.touch(id), record.version);
+            }
             if delta.is_some() && !is_old {
                 self.index(id, record.version, &record.key);
             }

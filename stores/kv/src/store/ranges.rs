@@ -180,6 +180,12 @@ impl RangeStore for Store {
         Ok(area.ok_or(StoreError::Missing { slot, copy })?.fork)
     }
 
+    fn common_position(&self, slot: Slot, copy: Copy, watermark: Position) -> Position {
+        let catalog = self.shared().catalog();
+        let area = catalog.replica(slot, copy);
+        area.map_or(watermark, |area| area.common_position(watermark))
+    }
+
     fn find(&self, slot: Slot, copy: Copy, key: &[u8]) -> Result<Option<Record>, StoreError> {
         self.get_of(slot, copy, key)
     }

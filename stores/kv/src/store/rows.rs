@@ -25,7 +25,10 @@ use bytes::Bytes;
 use prost::Message;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::catalog::{Area, AreaId, Role, Running, Size};
+use super::{
+    catalog::{Area, AreaId, Role, Running, Size},
+    lineage::Leap,
+};
 
 pub(super) const SUMMARY_KEY: &[u8] = &[0];
 const AREA: u8 = 1;
@@ -317,6 +320,23 @@ struct AreaRow {
     cursor_cut: Option<v1::Position>,
     #[prost(bytes = "bytes", tag = "29")]
     cursor_after: Bytes,
+    #[prost(message, optional, tag = "30")]
+    lowest_revived: Option<v1::Position>,
+    #[prost(message, optional, tag = "31")]
+    highest_revived: Option<v1::Position>,
+    #[prost(message, repeated, tag = "32")]
+    leaps: Vec<LeapRow>,
+}
+
+/// The fields of a [`Leap`].
+#[derive(Clone, PartialEq, Message)]
+struct LeapRow {
+    #[prost(uint64, tag = "1")]
+    after: u64,
+    #[prost(uint64, tag = "2")]
+    before: u64,
+    #[prost(message, optional, tag = "3")]
+    base: Option<v1::Position>,
 }
 
 /// A role's number and session, in both formats.
@@ -343,6 +363,12 @@ pub(super) fn area_row(id: AreaId, area: &Area) -> Bytes {
     let ((role, session), extent) = (role_code(area.role), area.extent);
     let cursor = area.cursor.clone();
     let (cut, after) = cursor.map(|cursor| (cursor.cut, cursor.after)).unzip();
+    let (lowest_revived, highest_revived) = area.lineage.revived.unzip();
+    let leap_row = |leap: &Leap| LeapRow {
+        after: leap.between.0.0,
+        before: leap.between.1.0,
+        base: Some(leap.base.into()),
+    };
     let row = AreaRow {
         slot: area.slot.0,
         role: role.into(),
@@ -373,6 +399,9 @@ pub(super) fn area_row(id: AreaId, area: &Area) -> Bytes {
         last: extent.last,
         cursor_cut: cut.map(Into::into),
         cursor_after: after.unwrap_or_default(),
+        lowest_revived: lowest_revived.map(Into::into),
+        highest_revived: highest_revived.map(Into::into),
+        leaps: area.lineage.leaps.iter().map(leap_row).collect(),
     };
     seal(&area_key(id), &[&row.encode_to_vec()])
 }
@@ -396,6 +425,13 @@ pub(super) fn parse_area(key: &[u8], row: &[u8]) -> Option<(AreaId, Area, bool)>
     area.complete = row.complete;
     area.held = row.held.map(Into::into);
     area.acknowledged = row.acknowledged.map(Into::into);
+    let revived = row.lowest_revived.zip(row.highest_revived);
+    area.lineage.revived = revived.map(|(lowest, highest)| (lowest.into(), highest.into()));
+    let leap = |row: LeapRow| Leap {
+        between: (Epoch(row.after), Epoch(row.before)),
+        base: row.base.map(Into::into).unwrap_or_default(),
+    };
+    area.lineage.leaps = row.leaps.into_iter().map(leap).collect();
     area.fork = row.fork.map(Into::into);
     area.collected = row.collected.map(Into::into);
     area.newest_tombstone = row.newest_tombstone.map(Into::into);
@@ -440,6 +476,11 @@ mod tests {
         (area.complete, area.unswept, area.damaged) = (true, true, true);
         area.count(b"key", (Position::default(), Some(b"value")));
         area.running.basis = 9;
+        area.lineage.revived = at(8).zip(at(9));
+        area.lineage.leaps.push(Leap {
+            between: (Epoch(1), Epoch(3)),
+            base: Position::new(Epoch(1), 2),
+        });
         area.cursor = Some(CopyCursor {
             cut: Position::new(Epoch(3), 7),
             after: "key".into(),

@@ -409,6 +409,7 @@ pub(super) fn load(engine: &Arc<Handle>) -> engine::Result<(Catalog, BTreeSet<Ar
     )?;
     for area in areas {
         let (id, mut area, pending) = area.ok_or_else(damaged)?;
+        area.assume_lineage();
         if pending && area.role != Role::Dropped {
             if let Some(unindexed) = area.unindexed {
                 area.took(unindexed);

@@ -147,7 +147,8 @@ fn begin(directory: &Directory, kind: EngineKind, source: &Source) -> Result<Sto
     let store = directory.open_engine(kind)?;
     let (areas, slot_bits, source) = (source.areas.clone(), source.slot_bits, source.fingerprint);
     let begun = store.update(move |batch| {
-        for (id, area) in areas {
+        for (id, mut area) in areas {
+            area.assume_lineage();
             // The replica keeps its number.
             batch.catalog.summary.last_area = id.0 - 1;
             batch.add(|_| area);
@@ -260,7 +261,7 @@ fn import(batch: &mut Batch<'_>, piece: &Piece, at: Conversion) -> Result<(), Fa
         let old = area
             .held
             .map(|held| area.settled_before(held, INDEXED_WRITES));
-        batch.take_in(*id, records, old)?;
+        batch.take_in(*id, records, old, |_, _| {})?;
     }
     batch.catalog.summary.conversion = Some(at);
     Ok(())

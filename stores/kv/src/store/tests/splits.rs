@@ -83,7 +83,7 @@ fn a_half_keeps_its_tail_and_its_gap() {
             SLOT,
             Copy::Live,
             vec![records[0].clone()],
-            Some(at(1, 490)),
+            Some((annulus_ring::Epoch(1), at(1, 490))),
             done,
         )
         .unwrap();
