@@ -3,7 +3,7 @@
 //! ```text
 //!   live --> old: fails over, and is repaired from the owner --> matches the owner: repaired
 //!     |        '--> an operator accepts it --.
-//!     '--> an owner with w = 1 --------------'--> lost: reported until an operator clears it
+//!     '--> an owner with w = 1, also old ----'--> lost: reported until an operator clears it
 //!   staging --> copied again             retained --> seeds no copy
 //! ```
 
@@ -175,12 +175,11 @@ impl Shared {
             // During a conversion the view names no own handle, but the node still owns its slots.
             let member = (view.lookup.as_ref()).and_then(|it| it.snapshot().member(&view.node));
             let owns = member.is_some_and(|own| view.sets(slot).owner() == Some(own.handle));
-            // If the owner alone acknowledges writes, no replica may take over, and the slot would stop.
+            // If the owner alone acknowledges writes, no replica may take over or repair it.
             if owns && view.confirmations(slot) <= 1 {
                 record.lost.insert((view.converted, slot));
-            } else {
-                self.add_old(view, [slot]);
             }
+            self.add_old(view, [slot]);
         }
         self.marks.get().damage = record;
     }

@@ -22,7 +22,7 @@ use crate::{
         outage::Outage, reachability::Detours, read_back::ReadBacks, restart::Restart,
         space::DiskSpace, suspect::SuspectReplicas, telemetry::Telemetry, throttle::Throttles,
     },
-    guard::{EpochGuard, NodeView, trust::shared_slots},
+    guard::{EpochGuard, NodeView},
     identity::{IdentityFile, marks::MarkFile, view_log::ViewLog},
     store::{Clock, Copy, Finish, RangeStore, Record, StoreError, Watermark},
     types::{
@@ -233,15 +233,16 @@ impl Shared {
         (saved.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
     }
 
-    /// The slots whose replica is missing, or was restored and is not yet repaired. O(slots) if there
-    /// are any.
+    /// The slots whose replica is missing, was restored and is not yet repaired, or serves nothing until
+    /// some peer answers. O(slots) if there are any.
     pub(crate) fn untrusted(&self) -> BTreeSet<Slot> {
         let (view, trust) = (self.guard.view(), self.guard.trust());
         let mut slots = BTreeSet::clone(&view.unheld);
+        slots.extend(trust.unwitnessed(&view));
         if trust.old.slots.is_empty() {
             return slots;
         }
-        slots.extend(shared_slots(&view).filter(|slot| trust.is_old(&view, *slot)));
+        slots.extend(trust.old_slots(&view));
         if view.own.is_none() || trust.resumed.is_some() {
             // The node does not know its present slots yet. An empty answer would end its rebuild.
             match self.identity.get().cut {

@@ -54,6 +54,16 @@ pub(super) fn loss(
     ))
 }
 
+/// The damaged replicas that no other can repair. `accept` is the command that ends their wait.
+pub(super) fn stop(slots: &[Slot], accept: &str) -> Option<String> {
+    (!slots.is_empty()).then(|| {
+        let slots = name(slots);
+        format!(
+            "it has stopped serving {slots}; to continue without the damaged records, run {accept}"
+        )
+    })
+}
+
 /// The damaged replicas in `waiting`, or else recent damage that has cost no records.
 pub(super) fn repair(record: &DamageRecord, waiting: &[Slot], now: u64) -> Option<String> {
     if !waiting.is_empty() {

@@ -2,10 +2,14 @@
 
 use annulus_client::revocations::Saver;
 use annulus_proto::v1::{Problem, problem::Severity};
+use annulus_ring::Slot;
 
 use super::{integrity, outage::doubts};
 use crate::{
-    context::Shared, guard::trust::shared_slots, identity::integrity::now_seconds, store::Health,
+    context::Shared,
+    guard::trust::{acknowledges_alone, shared_slots},
+    identity::integrity::now_seconds,
+    store::Health,
 };
 
 /// The first feature level at which the leader fails over single slots of a running node.
@@ -29,7 +33,17 @@ pub(super) fn current(shared: &Shared, revocations: &Saver) -> Option<Problem> {
             shared.untrusted().len()
         ));
     }
-    let waiting = Vec::from_iter(damaged.intersection(&old).copied());
+    let is_alone =
+        |slot: &Slot| slot.index() < view.slot_count() && acknowledges_alone(&view, *slot);
+    let (stopped, waiting): (Vec<Slot>, Vec<Slot>) =
+        damaged.intersection(&old).copied().partition(is_alone);
+    let accept = format!("`annulus node accept-old-data {} {}`", view.ring, view.node);
+    let unwitnessed = trust.unwitnessed(&view).next().map(|_| {
+        format!(
+            "no peer has answered since it started, so it cannot tell whether its directory is an older \
+             copy; start another node of the ring, or if the directory is current, run {accept}"
+        )
+    });
     let now = now_seconds();
     let data_loss = integrity::loss(
         &damage,
@@ -47,6 +61,8 @@ pub(super) fn current(shared: &Shared, revocations: &Saver) -> Option<Problem> {
     let notes = [
         doubts::problem(shared),
         unsaved,
+        unwitnessed,
+        integrity::stop(&stopped, &accept),
         data_loss.clone(),
         integrity::repair(&damage, &waiting, now),
         integrity::scrub(&scrub, now),

@@ -2,7 +2,8 @@
 //!
 //! After a start, a replica is *unproven* until enough peers have confirmed that the directory is
 //! current. If a peer shows that it was restored from an earlier copy, the replica is *old* until it
-//! matches an owner's digest. Neither kind serves as owner, reports a fence, or is a source of data.
+//! matches an owner's digest, or an operator accepts it. Neither kind serves as owner, reports a fence, or
+//! is a source of data.
 //!
 //! A process that has had no view from a leader takes part only in the slots that it has *resumed*.
 
@@ -25,6 +26,10 @@ pub(crate) struct Trust {
     pub old: SlotSet,
     /// Set while all views of this process have come from its disk or its peers.
     pub resumed: Option<Arc<Resumed>>,
+    /// Whether the ring is durable, so that even a slot's only replica can be unproven or old.
+    pub is_durable: bool,
+    /// An operator has accepted the directory although no peer has answered in this round.
+    pub needs_no_witness: bool,
     /// Whether the ring is a cache whose replicas the agent repairs.
     pub repairs_cache: bool,
     /// On such a ring, the last term for which this process has inherited each slot's earlier writes.
@@ -53,12 +58,30 @@ impl Trust {
         (self.resumed.as_ref()).is_none_or(|resumed| resumed.contains(view, slot))
     }
 
+    /// A cache's only replica is always trusted, because its loss would cost only misses.
+    fn is_checked(&self, view: &NodeView, slot: Slot) -> bool {
+        self.is_durable || has_peers(view, slot)
+    }
+
     pub(crate) fn is_unproven(&self, view: &NodeView, slot: Slot) -> bool {
-        has_peers(view, slot) && (self.unasked || self.unproven.contains(view, slot))
+        (self.unasked || self.unproven.contains(view, slot)) && self.is_checked(view, slot)
+    }
+
+    /// The slots that cannot fail over, and that wait for the first answer of any peer.
+    pub(crate) fn unwitnessed<'a>(&'a self, view: &'a NodeView) -> impl Iterator<Item = Slot> {
+        let is_listed = !self.unasked && self.unproven.converted == view.converted;
+        let slots = self.unproven.slots.iter().copied();
+        slots.filter(move |slot| is_listed && acknowledges_alone(view, *slot))
     }
 
     pub(crate) fn is_old(&self, view: &NodeView, slot: Slot) -> bool {
-        self.old.contains(view, slot) && has_peers(view, slot)
+        self.old.contains(view, slot) && self.is_checked(view, slot)
+    }
+
+    /// The old replicas among those that this node receives writes for, in order.
+    pub(crate) fn old_slots<'a>(&'a self, view: &'a NodeView) -> impl Iterator<Item = Slot> {
+        let slots = written_slots(view).into_iter();
+        slots.filter(|slot| self.is_old(view, *slot))
     }
 
     /// Whether the slot's owner must fetch earlier writes from other replicas before it begins its term.
@@ -82,7 +105,7 @@ impl Trust {
     /// Forgets which replicas are known to be current, so that the peers are asked again.
     pub(crate) fn reset(&mut self) {
         self.round += 1;
-        self.unasked = true;
+        (self.unasked, self.needs_no_witness) = (true, false);
     }
 }
 
@@ -96,7 +119,11 @@ pub(crate) fn holders(view: &NodeView, slot: Slot) -> Option<(Vec<Handle>, Repli
     })
 }
 
-/// A slot's only replica is always trusted, because there is nothing to compare it with.
+/// Whether this node owns the slot with a write quorum of 1, so that no other replica is sure to have its writes.
+pub(crate) fn acknowledges_alone(view: &NodeView, slot: Slot) -> bool {
+    view.owns(slot) && view.confirmations(slot) <= 1
+}
+
 fn has_peers(view: &NodeView, slot: Slot) -> bool {
     view.sets(slot).old.len() > 1
 }

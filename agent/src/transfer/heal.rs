@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 use tracing::{debug, info};
 
 use super::catch_up::{AT_ONCE, compare_one};
-use crate::{context::Shared, guard::trust::shared_slots, store::Copy, types::slot_set::SlotSet};
+use crate::{context::Shared, store::Copy, types::slot_set::SlotSet};
 
 /// The most rounds that a replica waits for its next comparison, while its scans keep finding damage.
 const MAX_SKIPPED_ROUNDS: u32 = 60;
@@ -33,10 +33,7 @@ async fn round(shared: &Arc<Shared>) {
         return;
     };
     // Recompute the set under the current slot numbering, without the slots that have moved away.
-    let old = SlotSet::of(
-        &view,
-        shared_slots(&view).filter(|slot| trust.is_old(&view, *slot)),
-    );
+    let old = SlotSet::of(&view, trust.old_slots(&view));
     shared.change_old(|known| {
         if *known == trust.old {
             known.clone_from(&old);

@@ -283,8 +283,8 @@ impl Leader {
                 seed: 0,
                 replication: Replication {
                     rf: script.replicas,
-                    w: 2,
-                    r: script.replicas - 1,
+                    w: script.replicas.min(2),
+                    r: (script.replicas - 1).max(1),
                 },
                 slots,
             },

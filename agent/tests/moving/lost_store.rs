@@ -19,14 +19,14 @@ async fn filled() -> Ring {
     ring
 }
 
-async fn close(ring: &mut Ring, name: &str) -> Closed {
+pub async fn close(ring: &mut Ring, name: &str) -> Closed {
     let at = ring.nodes.0.iter().position(|node| node.name == name);
     let node = Arc::into_inner(ring.nodes.0.remove(at.unwrap()));
     node.unwrap().close().await
 }
 
 /// Starts the node, and waits until it has acknowledged a new epoch.
-async fn start(ring: &mut Ring, closed: Closed) {
+pub async fn start(ring: &mut Ring, closed: Closed) {
     let node = Node::start_again(closed, &ring.leader, &ring.control);
     let epoch = ring.leader.publish(|_| {});
     ring.leader.adopted(&[node.name], epoch).await;

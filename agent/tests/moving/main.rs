@@ -35,6 +35,7 @@ mod rules;
 mod saved_view;
 mod scrub;
 mod shadow;
+mod single_replica;
 mod tls;
 mod transition;
 mod verification;

@@ -26,17 +26,17 @@ async fn filled(ring: Ring) -> Ring {
 }
 
 /// Loses a record of slot 0, and lets the store notice it.
-fn lose_a_record(store: &MemoryStore, copy: Copy) {
+pub fn lose_a_record(store: &MemoryStore, copy: Copy) {
     assert!(store.damage(SLOT, copy));
     store.large.lock().unwrap().damaged.push((SLOT, copy));
 }
 
-async fn reports(ring: &Ring, node: &str, text: &str) {
+pub async fn reports(ring: &Ring, node: &str, text: &str) {
     let says = |one: &Reported| (one.problem.as_ref()).is_some_and(|it| it.message.contains(text));
     ring.leader.until(node, text, says).await;
 }
 
-fn touch(node: &Node, name: &str) {
+pub fn touch(node: &Node, name: &str) {
     std::fs::write(node.dir.path().join(name), "").unwrap();
 }
 

@@ -293,16 +293,33 @@ async fn the_slots_of_an_unreadable_table_are_repaired_and_check_names_the_file(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn a_loss_with_one_replica_is_critical_until_an_operator_clears_it() {
+async fn a_loss_with_one_replica_stops_its_slots_and_is_critical_until_an_operator_clears_it() {
     let (mut cluster, _, _) = filled_ring("fjall", 1).await;
     let table = lose_a_table(&mut cluster).await;
     check_until(&cluster, "the loss", |report| {
-        ["data_loss", "node_problem", &table]
-            .iter()
-            .all(|word| report.contains(word))
+        [
+            "data_loss",
+            "slots_unavailable",
+            "accept-old-data users n1",
+            &table,
+        ]
+        .iter()
+        .all(|word| report.contains(word))
     })
     .await;
     assert_eq!(cluster.annulus(&["check"]).await.code, 1);
+    let file = cluster.dir().join("all.kv").display().to_string();
+    let export = ["kv", "export", RING, &file, "--stall-timeout", "1s"];
+    assert_ne!(cluster.annulus(&export).await.code, 0);
+    // A slot whose damage is found after an acceptance stops in turn.
+    until(CHANGE_TIMEOUT, "an export of what is left", || async {
+        let _ = cluster
+            .annulus(&["node", "accept-old-data", RING, "n1"])
+            .await;
+        let ran = cluster.annulus(&export).await;
+        (ran.code == 0).then_some(()).ok_or(ran.stderr)
+    })
+    .await;
     let clear = ["node", "clear-damage", RING, "n1", "-o", "json"];
     for changes in [true, false] {
         let cleared = until(CHANGE_TIMEOUT, "the damage to be read back", || async {

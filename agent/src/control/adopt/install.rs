@@ -83,6 +83,10 @@ impl Adopter {
         if repairs != self.shared.guard.trust().repairs_cache {
             (self.shared.guard).change_trust(|trust| trust.repairs_cache = repairs);
         }
+        let is_durable = !view.terms.may_lose_entries();
+        if is_durable != self.shared.guard.trust().is_durable {
+            (self.shared.guard).change_trust(|trust| trust.is_durable = is_durable);
+        }
         let next = self.node_view(view, self.own_handle(view));
         let down = (view.marked_down.iter()).find(|one| one.node_id == next.node.as_str());
         (self.shared.guard).set_down_epoch(down.map(|one| Epoch(one.epoch)));
@@ -150,7 +154,8 @@ impl Adopter {
                 trust.reset();
             });
         }
-        if !self.shared.guard.trust().old.slots.is_empty() {
+        let trust = self.shared.guard.trust();
+        if !trust.old.slots.is_empty() || !trust.unproven.slots.is_empty() {
             // Which of them to report depends on the view.
             self.shared.board.touch();
         }

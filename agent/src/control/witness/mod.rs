@@ -21,7 +21,10 @@ use tracing::{debug, warn};
 
 use crate::{
     context::Shared,
-    guard::{EpochGuard, NodeView, trust::shared_slots},
+    guard::{
+        EpochGuard, NodeView,
+        trust::{acknowledges_alone, written_slots},
+    },
     peer::detour::Peer,
     types::slot_set::SlotSet,
 };
@@ -119,7 +122,7 @@ struct Round<'a> {
     rotation: Rotation,
     /// In a large ring, the connections to the peers that were called last.
     clients: BTreeMap<NodeId, (Endpoint, Peer)>,
-    /// The [`shared_slots`] of the view with this `seq`. Listing them reads the whole table.
+    /// The [`written_slots`] of the view with this `seq`. Listing them reads the whole table.
     slots: Option<(u64, Arc<[Slot]>)>,
 }
 
@@ -154,7 +157,7 @@ impl<'a> Round<'a> {
                     let limit = mark.map_or(CALL_TIMEOUT.1, |_| CALL_TIMEOUT.0);
                     let client = self.client(&view, &peer);
                     let slots = mark.map_or_else(
-                        || ask::replicated_by(&view, &self.shared_slots(&view), &peer),
+                        || ask::replicated_by(&view, &self.written_slots(&view), &peer),
                         |_| Vec::new(),
                     );
                     let view = view.clone();
@@ -216,9 +219,9 @@ impl<'a> Round<'a> {
         }
     }
 
-    fn shared_slots(&mut self, view: &NodeView) -> Arc<[Slot]> {
+    fn written_slots(&mut self, view: &NodeView) -> Arc<[Slot]> {
         self.slots.take_if(|(seq, _)| *seq != view.seq);
-        let list = || (view.seq, shared_slots(view).collect());
+        let list = || (view.seq, written_slots(view).into_iter().collect());
         self.slots.get_or_insert_with(list).1.clone()
     }
 
@@ -286,11 +289,21 @@ impl<'a> Round<'a> {
         if view.own.is_none() || peers(view).any(is_awaited) {
             return true;
         }
-        let slots = self.shared_slots(view);
+        let slots = self.written_slots(view);
         let unresponsive = peers(view).filter(|peer| self.unresponsive.contains(&peer.node_id));
         let unresponsive = BTreeSet::from_iter(unresponsive.map(|peer| peer.handle));
         let directive = self.shared.directive.borrow().clone();
+        let mut living = peers(view)
+            .filter(|peer| !directive.dead.contains(&peer.handle))
+            .peekable();
+        let lacks_witness = !trust.needs_no_witness
+            && living.peek().is_some()
+            && living.all(|peer| unresponsive.contains(&peer.handle));
         let lacks_answers = |slot: &Slot| {
+            if acknowledges_alone(view, *slot) {
+                // No replica needs to have its writes, but every member receives this node's marks.
+                return lacks_witness;
+            }
             let mut living = directive.living_peers(view, *slot);
             if !living.any(|one| unresponsive.contains(&one)) {
                 // No more responses can come, and a forced removal needs this replica as its source.
@@ -316,6 +329,7 @@ impl<'a> Round<'a> {
                     (trust.unasked, trust.unproven) = (false, unproven);
                 }
             });
+            self.shared.board.touch();
         }
         left
     }

@@ -7,7 +7,10 @@ use tracing::{debug, error, warn};
 
 use crate::{
     context::Shared,
-    guard::{EpochGuard, NodeView, trust::shared_slots},
+    guard::{
+        EpochGuard, NodeView,
+        trust::{acknowledges_alone, written_slots},
+    },
     identity::positions::Watermarks,
     store::{Copy, RangeStore, StoreError},
 };
@@ -46,8 +49,8 @@ fn watermarks(store: &dyn RangeStore) -> Result<Watermarks, StoreError> {
 }
 
 /// Returns whether the store is an old copy, and if so records the replicas of other owners' slots as old.
-/// Owned slots are compared with their peers instead: they are intact if the store was only absent for a while.
-/// A cache is emptied.
+/// Owned slots are compared with their peers instead, if those must have their writes: they are intact if the
+/// store was only absent for a while. A cache is emptied.
 pub(crate) async fn distrust_old_store(
     shared: &Arc<Shared>,
     view: &NodeView,
@@ -67,9 +70,9 @@ pub(crate) async fn distrust_old_store(
     }
     let node = &view.node;
     error!(epoch = %view.epoch(), %slot, %position,
-        "the store of {node} is older than what {node} acknowledged; its replicas are repaired from their owners");
-    let followed = shared_slots(view).filter(|slot| !view.owns(*slot));
-    shared.add_old(view, followed);
+        "the store of {node} is older than what {node} acknowledged; its replicas serve nothing until they are repaired or accepted");
+    let is_old = |slot: &Slot| !view.owns(*slot) || acknowledges_alone(view, *slot);
+    shared.add_old(view, written_slots(view).into_iter().filter(is_old));
     Ok(true)
 }
 

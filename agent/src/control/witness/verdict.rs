@@ -8,7 +8,7 @@ use tracing::{error, info, warn};
 
 use crate::{
     context::Shared,
-    guard::trust::shared_slots,
+    guard::trust::{shared_slots, written_slots},
     types::{simulated, slot_set::SlotSet},
 };
 
@@ -31,10 +31,11 @@ pub(super) async fn record_as_old(shared: &Arc<Shared>, evidence: Evidence) -> b
     // Without a mark, the evidence comes from a write that a replica rejected. A peer that was away may do that
     // before it sends its mark, or may hold no later mark. Other replicas may have taken this node's writes meanwhile.
     let is_late = evidence.mark > 0 || shared.faults.get().lacked_a_witness;
-    if is_news && is_late && shared_slots(&view).any(|slot| trust.is_in_use(&view, slot)) {
+    let slots = written_slots(&view);
+    if is_news && is_late && slots.iter().any(|slot| trust.is_in_use(&view, *slot)) {
         shared.marks.get().damage.was_used_while_old = true;
     }
-    shared.change_old(|old| *old = SlotSet::of(&view, shared_slots(&view)));
+    shared.change_old(|old| *old = SlotSet::of(&view, slots));
     if shared.guard.trust().resumed.is_some() {
         // The saved view is as old as the rest of the directory.
         shared.forbid_resume();
@@ -52,7 +53,7 @@ pub(super) async fn record_as_old(shared: &Arc<Shared>, evidence: Evidence) -> b
         error!(epoch = %view.epoch(),
             "the data directory of {node} is older than what {node} acknowledged: {reason}. It was \
              copied or restored from a backup. Once it has a leader, its slots fail over and its replicas \
-             are repaired");
+             are repaired. `annulus check` names the slots that cannot, and what to do");
     }
     saved.is_ok()
 }
@@ -81,9 +82,10 @@ pub(super) async fn watch_store_signal(shared: &Arc<Shared>) {
 
 /// Whether the peers have yet to say if this directory is old.
 fn awaits_verdict(shared: &Shared) -> bool {
-    let trust = shared.guard.trust();
+    let (view, trust) = (shared.guard.view(), shared.guard.trust());
     if trust.old.slots.is_empty() {
-        trust.unasked || !trust.unproven.slots.is_empty()
+        // The operator may end a wait for peers that hold none of the slot's data.
+        trust.unasked || trust.unproven.slots.len() > trust.unwitnessed(&view).count()
     } else {
         trust.unasked && shared.marks.get().is_old_in_part
     }
@@ -125,7 +127,8 @@ pub(crate) async fn accept_old_data(shared: &Arc<Shared>) -> Result<bool, String
     let is_last = |slot: Slot| directive.living_peers(view, slot).next().is_none();
     let missing = view.unheld.iter().copied();
     let missing = Vec::from_iter(missing.filter(|slot| view.owns(*slot) && is_last(*slot)));
-    if trust.old.slots.is_empty() && missing.is_empty() {
+    let is_unwitnessed = trust.unwitnessed(view).next().is_some();
+    if trust.old.slots.is_empty() && missing.is_empty() && !is_unwitnessed {
         return Ok(false);
     }
     let has_former_owner = |slot: &&Slot| {
@@ -140,7 +143,7 @@ pub(crate) async fn accept_old_data(shared: &Arc<Shared>) -> Result<bool, String
             view.ring
         ));
     }
-    let owned = shared_slots(view).filter(|slot| trust.is_old(view, *slot) && view.owns(*slot));
+    let owned = trust.old_slots(view).filter(|slot| view.owns(*slot));
     let stays =
         Vec::from_iter(owned.filter(|slot| view.confirmations(*slot) > 1 && !is_last(*slot)));
     if !missing.is_empty() {
@@ -150,6 +153,9 @@ pub(crate) async fn accept_old_data(shared: &Arc<Shared>) -> Result<bool, String
         shared.found_old.notify_one();
     }
     shared.change_old(|old| *old = SlotSet::of(view, stays));
+    shared
+        .guard
+        .change_trust(|trust| trust.needs_no_witness |= is_unwitnessed);
     warn!("an operator accepted the old replicas; acknowledged writes may be lost");
     Ok(true)
 }

@@ -26,6 +26,10 @@ pub(super) enum Detail {
     OwnerLostData {
         others: OtherCopies,
     },
+    /// The owner does not trust its replicas, and its write quorum of 1 rules out a failover.
+    OwnerDistrustsData {
+        others: OtherCopies,
+    },
     DiskStalled {
         problem: Option<String>,
     },
@@ -251,7 +255,7 @@ impl Detail {
                 OutageCause::OwnerCutOff => Code::OwnerCutOff,
                 OutageCause::NoWriteQuorum => Code::NoWriteQuorum,
             },
-            Self::OwnerLostData { .. } => Code::OwnerDataOld,
+            Self::OwnerLostData { .. } | Self::OwnerDistrustsData { .. } => Code::OwnerDataOld,
             Self::DiskStalled { .. } => Code::DiskStalled,
             Self::DiskFull { .. } => Code::DiskFull,
             Self::DiskLow { .. } => Code::DiskLow,

@@ -223,13 +223,12 @@ impl Observed<'_> {
         }
     }
 
-    /// Describes an outage whose owner has lost data that it alone had to acknowledge.
+    /// Describes an outage whose owner has lost or distrusts data that it alone had to acknowledge.
     fn lost_data(self, outage: &Outage, replicas: &[NodeId]) -> Option<Detail> {
         let ring = self.ring;
         let applies = outage.cause == OutageCause::OwnerDataOld
             && !outage.recoverable
-            && ring.replication().w == 1
-            && self.health(&outage.node)?.has(Fault::MissingReplicas);
+            && ring.replication().w == 1;
         let is_peer = |node: &NodeId| *node != outage.node && !ring.is_force_removed(node);
         let others = match ring.transition_at(Step::Switched) {
             _ if !replicas.iter().any(is_peer) => OtherCopies::Nowhere,
@@ -237,7 +236,12 @@ impl Observed<'_> {
             Some(switched) => OtherCopies::FormerOwners(switched.changes.first().copied()),
             None => OtherCopies::Nowhere,
         };
-        applies.then_some(Detail::OwnerLostData { others })
+        applies.then_some(
+            match self.health(&outage.node)?.has(Fault::MissingReplicas) {
+                true => Detail::OwnerLostData { others },
+                false => Detail::OwnerDistrustsData { others },
+            },
+        )
     }
 
     pub(super) fn drained(self, found: &mut Vec<Condition>) {

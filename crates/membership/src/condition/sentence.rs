@@ -40,6 +40,7 @@ impl Display for Condition {
                 Ok(())
             }
             Detail::OwnerLostData { others } => lost_data(f, node, slots, *others),
+            Detail::OwnerDistrustsData { others } => distrusted_data(f, node, slots, *others),
             Detail::DiskStalled { problem } => {
                 write!(f, "{node} has a stalled disk")?;
                 problem
@@ -542,6 +543,31 @@ fn lost_data(f: &mut Formatter<'_>, node: &str, slots: usize, others: OtherCopie
             )
         }
     }
+}
+
+fn distrusted_data(
+    f: &mut Formatter<'_>,
+    node: &str,
+    slots: usize,
+    others: OtherCopies,
+) -> fmt::Result {
+    write!(
+        f,
+        "{slots} slot(s) reject reads and writes: their owner {node} has old or damaged data, or no peer has \
+         answered since its start, and a write quorum of 1 allows no failover. Start any stopped node, and \
+         make sure that {node} runs on the newest directory that you have. If the slots stay stopped, "
+    )?;
+    if let OtherCopies::FormerOwners(change) = others {
+        write!(
+            f,
+            "run {}, which returns the moved slots to their former owners. For any others, ",
+            abort(change)
+        )?;
+    }
+    write!(
+        f,
+        "run `annulus node accept-old-data RING {node}`; writes that {node} lacks are lost"
+    )
 }
 
 fn abandoned(
