@@ -8,6 +8,7 @@ use annulus_ring::{Slot, Snapshot};
 use crate::{
     admin::AdminRequest,
     availability::{DETECTION, Monitor, names},
+    backup::Backup,
     faults::{Fault, Schedule},
     layouts::Layouts,
     operator::DriverState,
@@ -30,6 +31,8 @@ pub enum Incident {
     Restarts,
     /// An owner starts on an old copy of its directory. Later it starts on an old copy of its store alone.
     OldDirectory,
+    /// A slot's only replica starts on an old copy of its directory. Later it returns to its disk, and is accepted.
+    OldSingleReplica,
     /// An owner cannot call its peers, but they can call it.
     NoOutbound,
     /// An owner's commits hang, or its disk is full.
@@ -72,11 +75,14 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(90);
 const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Incident {
-    /// Chooses a seed's failure. A ring with one replica gets only a death or a stalled disk, because the
-    /// other failures need a peer replica.
+    /// Chooses a seed's failure. A ring with one replica gets only a death, an old directory or a stalled disk,
+    /// because the other failures need a peer replica.
     #[must_use]
     pub fn of(seed: u64, layouts: Layouts) -> Self {
         let incident = ROTATION[(seed % ROTATION.len() as u64) as usize];
+        if layouts.single && incident == Self::OldDirectory {
+            return Self::OldSingleReplica;
+        }
         if (layouts.single || layouts.is_cache()) && incident != Self::StalledDisk {
             return Self::Death;
         }
@@ -102,6 +108,7 @@ impl Incident {
             Self::QuorumLoss => "quorum loss",
             Self::Restarts => "back-to-back restarts",
             Self::OldDirectory => "old directory",
+            Self::OldSingleReplica => "old directory of a single replica",
             Self::NoOutbound => "owner without outbound calls",
             Self::StalledDisk => "owner with a stalled disk",
             Self::RollingRestart => "rolling restart",
@@ -121,6 +128,7 @@ impl Incident {
             LOST_STORE,
             OLD_STORE,
             PAST_THE_BOUND,
+            Self::OldSingleReplica.kind(),
         ];
         ROTATION.into_iter().map(Self::kind).chain(variations)
     }
@@ -232,6 +240,7 @@ impl Runner<'_, '_> {
                 }
                 self.restore(&replicas)?;
             }
+            Incident::OldSingleReplica => self.restore_single_replica()?,
             Incident::RollingRestart => replicas.iter().try_for_each(|node| self.restart(node))?,
             Incident::LostDisk => self.rebuild(&owner)?,
             Incident::NoOutbound => self.begin(Fault::NoOutbound(owner)),
@@ -440,6 +449,36 @@ impl Runner<'_, '_> {
             self.heal();
         }
         Ok(())
+    }
+
+    /// No write is lost unless the node serves from the copy, because only its original disk is accepted.
+    fn restore_single_replica(&mut self) -> Result<(), String> {
+        self.world.shared.with(|state| state.stop_changes = true);
+        self.wait_for_rest()?;
+        let node = self.draw_replicas(Incident::Death)?.swap_remove(0);
+        self.world.back_up();
+        self.hold(MIN_BACKUP_AGE)?;
+        self.kill(&node);
+        let plan = self
+            .world
+            .node(&node)
+            .ok_or("the owner is no node")?
+            .clone();
+        let original = Backup::of(&plan).map_err(|error| error.to_string())?;
+        self.restored = Some(node.clone());
+        self.heal();
+        self.begin(Fault::OldDirectory(node.clone()));
+        self.heal();
+        self.hold(self.down + DETECTION)?;
+        self.world.backups.insert(node.clone(), original);
+        self.begin(Fault::OldDirectory(node.clone()));
+        self.heal();
+        self.hold(self.down + DETECTION)?;
+        let accepted = std::fs::write(plan.dir.join("agent/accept-old-data"), "");
+        accepted.map_err(|error| error.to_string())?;
+        self.restored = None;
+        self.update_monitor();
+        self.hold(Duration::ZERO)
     }
 
     fn note(&self, kind: &'static str) {

@@ -39,6 +39,7 @@ pub mod reads;
 pub mod record;
 pub mod refill;
 pub mod replicas;
+pub mod returns;
 pub mod run;
 pub mod scenario;
 pub mod supervisor;

@@ -10,7 +10,7 @@ use annulus_sim::{
     unreadable,
 };
 
-use crate::{Drawn, LOG_TAIL_LINES, empty_starts, env_number, for_each_seed, refills};
+use crate::{Drawn, LOG_TAIL_LINES, empty_starts, env_number, for_each_seed, refills, returns};
 
 /// The seeds that are multiples of this also kill the owner of a cache.
 pub const DEAD_CACHE_STRIDE: u64 = 2;
@@ -48,6 +48,7 @@ pub fn sweep(seeds: &[u64]) -> Drawn {
         note(run(seed, Record::default()));
         note(refills::run(seed, Scenario::of(seed), Record::default()));
         note(empty_starts::run(seed, Record::default()));
+        note(returns::run(seed, Record::default()));
         if seed.is_multiple_of(DEAD_CACHE_STRIDE) {
             note(run_dead_cache(seed, Record::default()));
         } else {

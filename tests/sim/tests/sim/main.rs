@@ -21,6 +21,7 @@ mod outages;
 mod procedures;
 mod refills;
 mod restarts;
+mod returns;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -120,6 +121,7 @@ fn every_promise_holds() {
         let scenario = annulus_sim::refill::Scenario::of(seed);
         assert_eq!(refills::run(seed, scenario, Record::printed()).broken, None);
         assert_eq!(empty_starts::run(seed, Record::printed()).broken, None);
+        assert_eq!(returns::run(seed, Record::printed()).broken, None);
         if seed.is_multiple_of(contained::DEAD_CACHE_STRIDE) {
             let run = contained::run_dead_cache(seed, Record::printed());
             assert_eq!(run.broken, None);
