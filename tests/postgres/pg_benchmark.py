@@ -35,10 +35,10 @@ STOCK = {
     "min_wal_size": "80MB",
 }
 RECORD_STATES = """
-CREATE UNLOGGED TABLE states (slot int, state text, at float8, xid xid8);
+CREATE UNLOGGED TABLE annulus.states (slot int, state text, at float8, xid xid8);
 CREATE FUNCTION record_state() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
 BEGIN
-    INSERT INTO public.states
+    INSERT INTO annulus.states
     VALUES (NEW.slot, NEW.state, extract(epoch FROM clock_timestamp()), pg_current_xact_id());
     RETURN NEW;
 END $$;
@@ -106,7 +106,7 @@ def fill_sql(table: str, rows: int) -> str:
 
 def pauses(source: Shard, target: Shard) -> list[Span]:
     """From each fence until either member marks its slots as serving."""
-    changes = "SELECT array_agg(slot), min(at), max(at) FROM states WHERE state = %s GROUP BY xid"
+    changes = "SELECT array_agg(slot), min(at), max(at) FROM annulus.states WHERE state = %s GROUP BY xid"
     resumed = source.sql(changes, "serving") + target.sql(changes, "serving")
     spans = []
     for slots, start, _ in source.sql(changes, "fenced"):
@@ -293,7 +293,7 @@ class Benchmark(PostgresCase):
             for it in (source, target)
         )
         self.assertEqual((kept + moved, old_hits + new_hits), (sum(counts), len(sent)))
-        target.sql("DROP TABLE states; DROP FUNCTION record_state CASCADE")
+        target.sql("DROP TABLE annulus.states; DROP FUNCTION record_state CASCADE")
         target.sql("VACUUM")
         plain = self.plain_copy(target, spare)
         done = [it for it in sent if it.start >= began]

@@ -9,6 +9,7 @@ from harness.pg_server import Postgres
 from harness.processes import wait_until
 
 COPY_AGAIN = 65
+GATE = '[[local]]\nname = "gate"'
 # While `gate` has a row, a write waits in the check constraint, which even a mover runs.
 SCHEMA = """CREATE TABLE gate ();
     GRANT SELECT ON gate TO PUBLIC;
@@ -27,7 +28,7 @@ class Conflicts(PostgresCase):
         super().setUp()
         values = ", ".join(f"({self.tenant_in(n)}, {n}, {n})" for n in range(4))
         seed = f"INSERT INTO items VALUES {values}"
-        self.source, self.target = self.start_pair(SCHEMA, ["items"], seed)
+        self.source, self.target = self.start_pair(SCHEMA, ["items"], seed, GATE)
 
     def step(self, name: str, code: int = 0) -> str:
         return self.task(name, self.source, self.target, [0], code)
@@ -209,7 +210,7 @@ class PreparedTransactions(PostgresCase):
     def test_a_prepared_transaction_is_named_and_its_write_moves(self) -> None:
         server = Postgres(self.processes, settings={"max_prepared_transactions": "1"})
         source, target = self.add_shard(SCHEMA, server), self.add_shard(SCHEMA)
-        self.write_tables(["items"])
+        self.write_tables(["items"], GATE)
         self.install()
         self.bootstrap(source)
         source.sql(f"""BEGIN; INSERT INTO items VALUES ({self.tenant_in(0)}, 8, 8);

@@ -200,7 +200,7 @@ class InstallTest(PostgresCase):
 
         shard.sql("CREATE TABLE outbox (tenant_id int)")
         self.assertIn("[[local]]", self.postgres("install", shard, code=3))
-        self.expect("does not list public.outbox. Moves wait")
+        self.expect("does not list public.outbox, .*Moves wait")
         local = "".join(f'[[local]]\nname = "{it}"\n' for it in [*names, "outbox"])
         self.write_tables(["notes"], local)
         self.assertNotIn("does not list", self.postgres("install", shard))

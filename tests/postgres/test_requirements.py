@@ -7,6 +7,13 @@ from harness.pg_server import ADMIN, NEWEST, OLDEST, programs
 
 REFUSED = 3
 COLUMNS = "id int PRIMARY KEY, tenant_id int NOT NULL"
+# Creates a table that only a check in the pause can see.
+CREATE_AT_FENCE = """
+CREATE FUNCTION create_late() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+    AS 'BEGIN CREATE TABLE public.late (note int); RETURN NEW; END';
+CREATE TRIGGER create_late BEFORE UPDATE ON annulus.slots
+    FOR EACH ROW WHEN (NEW.state = 'fenced') EXECUTE FUNCTION create_late();
+"""
 SERIAL = "CREATE TABLE t (id bigserial PRIMARY KEY, tenant_id int NOT NULL);"
 INSERT = "INSERT INTO t (tenant_id) SELECT generate_series(1, 100) RETURNING id"
 
@@ -196,6 +203,23 @@ class Requirements(PostgresCase):
         output = self.task("fence", first, second, [0], code=1)
         self.assertRegex(output, "(?s)public.late has the tenant column.*overlaps")
         first.sql("SELECT annulus.enter(0)")
+
+    def test_any_unlisted_table_blocks_moves_until_it_is_declared(self) -> None:
+        schema = f"CREATE TABLE t ({COLUMNS})"
+        first, second = self.start_pair(schema, ["t"], "INSERT INTO t VALUES (1, 1)")
+        pair = first, second, [self.slot(1)]
+        for shard in second, first:
+            shard.sql("CREATE TABLE files (note int)")
+            self.assertIn("not list public.files", self.task("copy", *pair, code=1))
+        self.write_tables(["t"], '[[local]]\nname = "files"')
+        for name in ["copy", "catch_up"]:
+            self.task(name, *pair)
+        first.sql(CREATE_AT_FENCE)
+        self.assertIn("not list public.late", self.task("fence", *pair, code=1))
+        first.sql(f"SELECT annulus.enter({self.slot(1)})")
+        first.sql("DROP TABLE late; DROP FUNCTION create_late CASCADE")
+        for name in ["fence", "activate"]:
+            self.task(name, *pair)
 
     def test_a_name_that_only_one_version_quotes_is_still_compared(self) -> None:
         schema = SERIAL.replace("(id", '("system_user"')

@@ -117,7 +117,7 @@ class Values(PostgresCase):
             CREATE TRIGGER audit AFTER INSERT OR UPDATE OR DELETE ON items
                 FOR EACH ROW EXECUTE FUNCTION audit()"""
         first, second = (self.add_shard(schema.format(start)) for start in (1, 2))
-        self.write_tables(["items"])
+        self.write_tables(["items"], '[[local]]\nname = "audit"')
         self.install()
         self.bootstrap(first)
         insert = "INSERT INTO items VALUES (7)"

@@ -6,10 +6,9 @@ use crate::{
     Connection, Error, Problem, TablesFile, catalog,
     error::At as _,
     install::{GUARD_VERSION, guard_version},
-    requirements::{consumers, privileges, repairs},
+    requirements::{consumers, privileges, repairs, unlisted},
 };
 
-const UNLISTED: &str = include_str!("../sql/catalog/unlisted.sql");
 const ORPHANED_KEYS: &str = include_str!("../sql/catalog/orphaned_keys.sql");
 const READERS: &str = include_str!("../sql/catalog/readers.sql");
 const SHARED_KEYS: &str = include_str!("../sql/catalog/shared_keys.sql");
@@ -30,21 +29,13 @@ const MAX_REPAIRS: usize = 5;
 /// The names in one notice take about this much, so that the servers keep all of it.
 const LIST_BYTES: usize = 600;
 
-/// What a move would leave behind, and what keeps it from starting.
+/// What keeps a move from starting, and what it would break.
 pub(crate) async fn about_tables(
     db: &Connection,
     config: &TablesFile,
 ) -> Result<Vec<String>, Error> {
-    let unlisted = catalog::query(db, config, UNLISTED).await?;
-    let (blocking, others): (Vec<_>, Vec<_>) = unlisted.into_iter().partition(|row| row.get(1));
-    let mut notices = Vec::new();
-    for (tables, effect) in [
-        (blocking, "Moves wait, because they have a tenant column"),
-        (others, "A move leaves their rows behind"),
-    ] {
-        let advice = format!(". {effect}: list each as a [[table]], [[reference]] or [[local]]");
-        notices.extend(listing("the tables file does not list ", &tables, &advice));
-    }
+    let unlisted = unlisted::problems(db, config).await?;
+    let mut notices: Vec<String> = unlisted.iter().map(Problem::sentence).collect();
     let orphans = catalog::problems(db, config, ORPHANED_KEYS).await?;
     notices.extend(orphans.iter().map(Problem::sentence));
     notices.extend(

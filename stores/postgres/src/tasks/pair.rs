@@ -17,7 +17,7 @@ use crate::{
     Connection, Error, Problem, TableConfig, TablesFile,
     catalog::{Catalog, Column},
     install::check_installed,
-    requirements,
+    requirements::{self, unlisted},
 };
 
 /// Holds a temporary file of 140 kB until the transaction ends. A vacuum needs that space after the disk has filled.
@@ -87,6 +87,10 @@ impl<'a> Pair<'a> {
             try_join!(
                 check_installed(members[0], config, enforced),
                 check_installed(members[1], config, enforced),
+            )?;
+            try_join!(
+                unlisted::refuse(members[0], config),
+                unlisted::refuse(members[1], config),
             )?;
             Ok::<_, Error>(catalog)
         };

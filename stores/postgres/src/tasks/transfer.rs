@@ -17,7 +17,7 @@ use super::{
     references,
     session::{Session, update},
 };
-use crate::quote::literal;
+use crate::{Error, quote::literal, requirements::unlisted};
 
 /// A fence stops the source after a replay of at most this many keys, or once the backlog stops shrinking.
 const SMALL_BACKLOG: i64 = 200;
@@ -258,8 +258,14 @@ impl Pair<'_> {
             &format!("completed_by = '{}'", self.target.token),
         );
         let commit = format!("{mark}; COMMIT");
-        try_join!(self.target.run(&commit), self.source.run("COMMIT"))?;
+        try_join!(self.target.run(&commit), self.commit_fenced_source())?;
         self.await_standbys().await
+    }
+
+    /// A tenant may have written to a table that was created after the fence's first checks.
+    async fn commit_fenced_source(&self) -> Result<(), Error> {
+        unlisted::refuse(&self.source.connection, self.config).await?;
+        self.source.run("COMMIT").await
     }
 
     async fn await_standbys(&self) -> Result {
