@@ -7,13 +7,13 @@ from helm_release import CHART, DOMAIN, IMAGE, ROLL, ReleaseTest
 from kube import Kubelet, Pod, dns_records, get, kubectl
 from sandbox import CommandFailed, run, until
 
-REDIS = "rings.r.zones.a=1,rings.r.redis.passwordSecretName=p"
+REDIS = "insecureSecrets=true,rings.r.zones.a=1,rings.r.redis.passwordSecretName=p"
 
 
 class Values(unittest.TestCase):
     def test_the_chart_passes_lint_with_its_pod_monitor(self) -> None:
         values = "--set=insecure=true,podMonitor.enabled=true,podMonitor.labels.a=b"
-        values += ",rings.User_data.zones.1=2"
+        values += ",insecureSecrets=true,rings.User_data.zones.1=2"
         values += ",rings.c.zones.a=1,rings.c.redis.passwordSecretName=p"
         values += ",movers.s.tables=a=b,movers.E_1.exec={program}"
         run("helm", "lint", "--strict", CHART, IMAGE, values)
@@ -28,11 +28,35 @@ class Values(unittest.TestCase):
             self.assertIn(text, run(*template, "--kube-version=1.29.0-eks"))
             self.assertNotIn(text, bare)
 
-    def test_scripts_are_strict_only_on_request(self) -> None:
+    def test_a_gateway_is_strict_unless_a_value_opts_out(self) -> None:
         template = ("helm", "template", CHART, IMAGE, f"--set=insecure=true,{REDIS}")
-        self.assertNotIn("--strict-scripts", run(*template))
-        strict = run(*template, "--set=rings.r.gateway.strictScripts=true")
-        self.assertIn("--strict-scripts", strict)
+        self.assertNotIn("--strict", run(*template))
+        for name in ("Scripts", "Multi"):
+            value = f"--set=rings.r.gateway.strict{name}"
+            self.assertNotIn("--strict", run(*template, f"{value}=true"))
+            flags = re.findall(r"--strict\S+", run(*template, f"{value}=false"))
+            self.assertEqual(flags, [f"--strict-{name.lower()}=false"])
+
+    def test_a_password_is_exposed_only_on_request(self) -> None:
+        template = ("helm", "template", CHART, IMAGE)
+        plain = f"--set=insecure=true,{REDIS},insecureSecrets=false"
+        tls = f"{plain},tls.secretName=s,rings.r.tlsSecretName=s,rings.r.gateway.tlsSecretName=s"
+        mover = "--set=insecure=true,movers.s.tables=password_file = 'p'\n[tls]\n"
+        for values, remedy in {
+            f"{plain},rings.r.gateway.listenSecretName=s": "rings.r.tlsSecretName",
+            tls: "gateway.listenSecretName",
+            f"{mover}# mode = 'verify-full'": "verify-full",
+        }.items():
+            with self.assertRaisesRegex(CommandFailed, f"{remedy}.*or insecureSecrets"):
+                run(*template, values)
+            allowed = run(*template, values, "--set=insecureSecrets=true")
+            self.assertEqual(allowed.count("- --insecure-secrets"), 1)
+        for values in [
+            f"{tls},rings.r.gateway.listenSecretName=s",
+            f"{plain},rings.r.gateway.replicas=0",
+            f"{mover}mode = 'prefer'",
+        ]:
+            self.assertNotIn("--insecure-secrets", run(*template, values))
 
     def test_json_without_tls_is_served_only_on_request(self) -> None:
         template = ("helm", "template", CHART, IMAGE, "--set=insecure=true")
@@ -49,9 +73,9 @@ class Values(unittest.TestCase):
         template = ("helm", "template", CHART, IMAGE, "--set=insecure=true")
         plain = run(*template, "--set-json=movers.s={}")
         self.assertRegex(plain, r"args:\s+- mover\s+- --ring=s\s")
-        self.assertIn("--probe-stores", plain)
+        self.assertNotIn("--probe-stores", plain)
         unprobed = run(*template, "--set=movers.s.probeStores=false")
-        self.assertNotIn("--probe-stores", unprobed)
+        self.assertIn("--probe-stores=false", unprobed)
         self.assertNotIn("mover", run(*template, "--set=movers.s=null"))
 
     def test_bad_values_are_rejected_by_name(self) -> None:

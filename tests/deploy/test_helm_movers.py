@@ -58,6 +58,8 @@ class MoverTest(ReleaseTest):
             tls={"secretName": "annulus-tls"},
             log={"filter": "error"},
             movers={"shards": mover},
+            # The PostgreSQL servers have no certificates.
+            insecureSecrets="tables" in mover,
         )
         self.admin = self.user("admin")
         self.admin.env.update(re.findall(r"(ANNULUS_ENDPOINTS)=(\S+)", notes))

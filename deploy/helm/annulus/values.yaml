@@ -54,7 +54,7 @@ rings: {}
 #    persistence: {size: 1Gi, storageClass: ""}
 #    resources: {requests: {cpu: 100m, memory: 128Mi}}
 #    # Redis then accepts only TLS, with the pod's certificate. If you set this on a running ring,
-#    # the new gateways reach each server only after its restart.
+#    # the new gateways reach each server only after its restart. Gateways require it unless insecureSecrets is true.
 #    tlsSecretName: ""
 #    redis:
 #      # Required. A Secret whose `password` has only letters, digits and ._~-
@@ -76,12 +76,14 @@ rings: {}
 #      replicas: 2
 #      # A Secret with ca.crt, tls.crt and tls.key for the `client` role. Required with tls.secretName.
 #      tlsSecretName: ""
-#      # A Secret with tls.crt and tls.key for the gateway's Service name. Without it, applications use plaintext.
+#      # A Secret with tls.crt and tls.key for the gateway's Service name. Required unless insecureSecrets is true.
 #      listenSecretName: ""
 #      # A Secret with the applications' `password`. Empty selects redis.passwordSecretName.
 #      passwordSecretName: ""
-#      # Refuse a script's use of any key that it has not declared. Recommended for new rings.
-#      strictScripts: false
+#      # Refuse a script's use of any key that it has not declared.
+#      strictScripts: true
+#      # Refuse a transaction or RENAME across slots, which would not be atomic.
+#      strictMulti: true
 #      # More flags of `annulus redis proxy`, such as --near-cache=100ms.
 #      extraArgs: []
 #      # A gateway uses one core, and buffers up to --max-buffers, which is 512MiB by default.
@@ -97,6 +99,7 @@ rings: {}
 movers: {}
 #  shards:
 #    # The text of the tables file, as from --set-file movers.shards.tables=tables.toml.
+#    # With a password_file, it needs a tls.mode unless insecureSecrets is true.
 #    tables: ""
 #    # Your program and its arguments, such as [python3, /opt/mover.py].
 #    exec: []
@@ -124,6 +127,8 @@ tls:
   mode: require
 # Run without TLS. Every pod that can reach the servers then has full access.
 insecure: false
+# Let passwords cross the network in plaintext, or go to an unverified PostgreSQL server. `insecure` does not imply this.
+insecureSecrets: false
 
 # Tables of the server's configuration file, such as `raft: {election_timeout_ms: 1000}`.
 # It also takes the key `insecure_json: true`, which lets servers without TLS answer JSON over HTTP.

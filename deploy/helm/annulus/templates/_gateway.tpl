@@ -5,6 +5,12 @@
 {{- if ne (empty $gateway.tlsSecretName) (empty $root.Values.tls.secretName) }}
 {{- fail (printf "set both rings.%s.gateway.tlsSecretName and tls.secretName, or neither" $name) }}
 {{- end }}
+{{- if not (or $root.Values.insecureSecrets $ring.tlsSecretName) }}
+{{- fail (printf "the gateways of ring %s would send the Redis password in plaintext: set rings.%s.tlsSecretName, or insecureSecrets=true" $name $name) }}
+{{- end }}
+{{- if not (or $root.Values.insecureSecrets $gateway.listenSecretName) }}
+{{- fail (printf "applications would send their password to the gateways of ring %s in plaintext: set rings.%s.gateway.listenSecretName, or insecureSecrets=true" $name $name) }}
+{{- end }}
 {{- $service := include "annulus.append" (list (include "annulus.name" $root) $name "gateway") }}
 {{- $selector := merge (dict "app.kubernetes.io/component" "gateway" "annulus/ring" $name) (include "annulus.release" $root | fromYaml) }}
 {{- $labels := merge (include "annulus.chart" $root | fromYaml) $selector }}
@@ -76,8 +82,14 @@ spec:
             {{- if $root.Values.insecure }}
             - --insecure
             {{- end }}
-            {{- if $gateway.strictScripts }}
-            - --strict-scripts
+            {{- if $root.Values.insecureSecrets }}
+            - --insecure-secrets
+            {{- end }}
+            {{- if not (dig "strictScripts" true $gateway) }}
+            - --strict-scripts=false
+            {{- end }}
+            {{- if not (dig "strictMulti" true $gateway) }}
+            - --strict-multi=false
             {{- end }}
             {{- range $gateway.extraArgs }}
             - {{ quote . }}

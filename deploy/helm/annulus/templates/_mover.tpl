@@ -10,6 +10,12 @@
 {{- if and $mover.tables (not (contains "=" $mover.tables)) }}
 {{- fail (printf "movers.%s.tables must be the text of the tables file, not its name; pass it with --set-file" $name) }}
 {{- end }}
+{{- /* A mover would start, and then refuse each shard. */}}
+{{- $sendsPassword := regexMatch `(?m)^[^#\n]*\bpassword_file\W? *=` ($mover.tables | default "") }}
+{{- $hasTlsMode := regexMatch `(?m)^[^#\n]*\bmode\W? *=` ($mover.tables | default "") }}
+{{- if and $sendsPassword (not $hasTlsMode) (not $root.Values.insecureSecrets) }}
+{{- fail (printf "the movers of ring %s would send their password to unverified servers: set mode = \"verify-full\" under [tls] in movers.%s.tables, or insecureSecrets=true" $name $name) }}
+{{- end }}
 {{- $set := include "annulus.append" (list (include "annulus.name" $root) $name "mover") }}
 {{- if gt (len $set) 52 }}
 {{- fail (printf "movers.%s: the StatefulSet name %s exceeds 52 characters; shorten the release or ring name" $name $set) }}
@@ -95,14 +101,17 @@ spec:
             - postgres
             - mover
             - --tables=/etc/annulus/mover/tables.toml
+            {{- if $root.Values.insecureSecrets }}
+            - --insecure-secrets
+            {{- end }}
             {{- else }}
             - mover
             {{- end }}
             - --ring={{ $name }}
             - --name=$(POD_NAME)
             - --metrics={{ $root.Values.listenAddress }}:9001
-            {{- if dig "probeStores" true $mover }}
-            - --probe-stores
+            {{- if not (dig "probeStores" true $mover) }}
+            - --probe-stores=false
             {{- end }}
             {{- range $mover.extraArgs }}
             - {{ quote . }}
