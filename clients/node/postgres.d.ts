@@ -16,6 +16,8 @@ export interface ShardsOptions {
   modulus?: number | null;
   /** Declares that the tenant columns are text, and so allows a UUID in another spelling than PostgreSQL prints. Default false. */
   textTenants?: boolean;
+  /** Lets a password go to a shard on another host although nothing chooses `ssl`, and so in plaintext. Default false. */
+  insecureSecrets?: boolean;
 }
 
 export interface TransactionOptions {
@@ -70,11 +72,12 @@ export class Shards {
  * - `slot-mismatch`: the database and the client compute different slots.
  * - `no-guard`: the shard's guard is missing or too old.
  * - `not-enforced`: `eachShard` would see rows of other slots, and `filtered` is not set.
+ * - `insecure-secrets`: a password would cross hosts in plaintext, and `insecureSecrets` is not set.
  * - `rolled-back`: the callback returned although a statement had failed, so nothing was committed.
  * - `ended`: a transaction was used after its end, or the callback tried to run BEGIN, COMMIT or ROLLBACK, so nothing was committed.
  * - `closed`: `close` has been called.
  */
-export type ShardErrorCode = 'slot-mismatch' | 'no-guard' | 'not-enforced' | 'rolled-back' | 'ended' | 'closed';
+export type ShardErrorCode = 'slot-mismatch' | 'no-guard' | 'not-enforced' | 'insecure-secrets' | 'rolled-back' | 'ended' | 'closed';
 
 /** A failure that the adapter itself has detected. */
 export class ShardError extends Error {

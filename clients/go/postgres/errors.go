@@ -24,6 +24,8 @@ var (
 	ErrNoGuard = errors.New("the guard is missing or too old")
 	// ErrNotEnforced means that [Shards.EachShard] needs [VisitOptions.Filtered].
 	ErrNotEnforced = errors.New("rows of other slots would be visible")
+	// ErrInsecureSecrets means that a login needs an sslmode or [Config.InsecureSecrets].
+	ErrInsecureSecrets = errors.New("the password would go to an unverified server, perhaps in plaintext")
 	// ErrClosed means that [Shards.Close] has been called.
 	ErrClosed = errors.New("the shards have been closed")
 )

@@ -35,6 +35,8 @@ type Config struct {
 	Modulus int
 	// TextTenants declares that the tenant columns are text, and so allows a UUID in another spelling than PostgreSQL prints.
 	TextTenants bool
+	// InsecureSecrets lets a password go to a shard on another host although no sslmode is set.
+	InsecureSecrets bool
 }
 
 // Shards has one connection pool per shard. It is safe for concurrent use.

@@ -15,6 +15,7 @@ const shards = new Shards(/** @type {import('../../../clients/node/index.js').Cl
   openTimeoutMs: settings.openTimeoutMs,
   modulus: settings.modulus,
   textTenants: settings.textTenants,
+  insecureSecrets: settings.insecureSecrets,
 });
 const lines = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 /** @type {Transaction} */

@@ -42,15 +42,16 @@ var (
 )
 
 var kinds = map[error]string{
-	annulus.ErrUnavailable:    "unavailable",
-	annulus.ErrOutcomeUnknown: "unknown",
-	postgres.ErrInvalidTenant: "invalid-tenant",
-	postgres.ErrSlotMismatch:  "slot-mismatch",
-	postgres.ErrNoGuard:       "no-guard",
-	postgres.ErrNotEnforced:   "not-enforced",
-	postgres.ErrClosed:        "closed",
-	pgx.ErrTxCommitRollback:   "rolled-back",
-	pgx.ErrTxClosed:           "ended",
+	annulus.ErrUnavailable:      "unavailable",
+	annulus.ErrOutcomeUnknown:   "unknown",
+	postgres.ErrInvalidTenant:   "invalid-tenant",
+	postgres.ErrSlotMismatch:    "slot-mismatch",
+	postgres.ErrInsecureSecrets: "insecure-secrets",
+	postgres.ErrNoGuard:         "no-guard",
+	postgres.ErrNotEnforced:     "not-enforced",
+	postgres.ErrClosed:          "closed",
+	pgx.ErrTxCommitRollback:     "rolled-back",
+	pgx.ErrTxClosed:             "ended",
 }
 
 func check(err error) {
@@ -167,6 +168,7 @@ func main() {
 		Addresses              map[string]string
 		OpenTimeoutMs, Modulus int
 		TextTenants            bool
+		InsecureSecrets        bool
 	}
 	check(json.Unmarshal([]byte(os.Args[1]), &settings))
 	var ring *annulus.Client
@@ -184,10 +186,11 @@ func main() {
 				config.ConnConfig.DefaultQueryExecMode = pgx.QueryExecModeExec
 			}
 		},
-		Address:     func(node, address string) string { return cmp.Or(settings.Addresses[node+" "+address], address) },
-		OpenTimeout: time.Duration(settings.OpenTimeoutMs) * time.Millisecond,
-		Modulus:     settings.Modulus,
-		TextTenants: settings.TextTenants,
+		Address:         func(node, address string) string { return cmp.Or(settings.Addresses[node+" "+address], address) },
+		OpenTimeout:     time.Duration(settings.OpenTimeoutMs) * time.Millisecond,
+		Modulus:         settings.Modulus,
+		TextTenants:     settings.TextTenants,
+		InsecureSecrets: settings.InsecureSecrets,
 	})
 	check(err)
 	defer shards.Close()

@@ -14,7 +14,9 @@ export { ShardError } from './errors.js';
  */
 
 /** @type {Required<ShardsOptions>} */
-const DEFAULTS = { pool: {}, address: (_node, address) => address, openTimeoutMs: 30_000, modulus: null, textTenants: false };
+const DEFAULTS = {
+  pool: {}, address: (_node, address) => address, openTimeoutMs: 30_000, modulus: null, textTenants: false, insecureSecrets: false,
+};
 /** @type {Required<TransactionOptions>} */
 const TRANSACTION_DEFAULTS = { isolation: null, readOnly: false };
 /** @type {Required<EachShardOptions>} */

@@ -3,6 +3,7 @@
 import { Router } from '../router.js';
 import { closedError } from './errors.js';
 import { checkVisit, enterSlots, enterTenant } from './guard.js';
+import { protectPassword } from './passwords.js';
 import { Interrupted, Pool, withAddress } from './pool.js';
 
 /**
@@ -104,7 +105,9 @@ export class RingShards {
     if (known?.endpoint === endpoint) return known.pool;
     this.#retire(nodeId);
     const address = this.#options.address(nodeId, endpoint);
-    const pool = new Pool(withAddress(this.#options.pool, address), `${nodeId} at ${address}`);
+    const config = withAddress(this.#options.pool, address);
+    const shard = `${nodeId} at ${address}`;
+    const pool = new Pool(this.#options.insecureSecrets ? config : protectPassword(config, shard), shard);
     this.#pools.set(nodeId, { endpoint, pool });
     return pool;
   }

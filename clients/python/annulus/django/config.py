@@ -14,6 +14,7 @@ from django.utils.module_loading import import_string
 
 from ..client import Client
 from ..psycopg.connecting import Address, Login
+from ..psycopg.passwords import is_unprotected
 from ..psycopg.routing import Routing
 from .tables import Tables
 
@@ -29,6 +30,7 @@ _DEFAULTS: dict[str, Any] = {
     "TEXT_TENANTS": False,
     "ADDRESS": None,
     "TIMEOUT": 30.0,
+    "INSECURE_SECRETS": False,
 }
 
 
@@ -81,6 +83,7 @@ class Config:
         self.ring_name: str = self._given["RING"]
         self.timeout: float = self._given["TIMEOUT"]
         self.text_tenants: bool = self._given["TEXT_TENANTS"]
+        self.insecure_secrets: bool = self._given["INSECURE_SECRETS"]
         # `annulus postgres migrate` has entered the shard's slots for the whole session.
         self.is_migrating = bool(_migrated_shard())
         self.is_testing = False
@@ -113,7 +116,12 @@ class Config:
     def login(self, address: Address, database: Mapping[str, Any]) -> Login:
         """All threads share it, because under ASGI each request has a new thread."""
         key = address, database["NAME"], database["USER"]
-        return self._logins.setdefault(key, Login(address))
+        if key not in self._logins:
+            arguments = {"password": database["PASSWORD"], **database["OPTIONS"]}
+            is_exposed = is_unprotected(arguments) and not self.insecure_secrets
+            opt_in = 'ANNULUS["INSECURE_SECRETS"]' if is_exposed else None
+            self._logins.setdefault(key, Login(address, opt_in))
+        return self._logins[key]
 
     def close(self) -> None:
         """Stops the client."""

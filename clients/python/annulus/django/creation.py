@@ -57,6 +57,8 @@ class DatabaseCreation(creation.DatabaseCreation):
         address = f"[{host}]:{info.port}" if ":" in host else f"{host}:{info.port}"
         command = [program, "postgres", "prepare-test", "--tables", str(config().path)]
         command += ["--database", info.dbname, "--user", info.user, address]
+        if config().insecure_secrets:
+            command.append("--insecure-secrets")
         login = {
             to: str(given[key]) for key, to in _VARIABLES.items() if given.get(key)
         }

@@ -50,13 +50,18 @@ class AsyncShards:
         address: Callable[[Member], str] | None = None,
         modulus: int | None = None,
         text_tenants: bool = False,
+        insecure_secrets: bool = False,
         **arguments: Any,
     ) -> None:
         check_sizes(pool_size, modulus)
         self._modulus, self._text_tenants = modulus, text_tenants
         self._routing = Routing(as_async(ring).sync if ring else None, address, timeout)
         self._pools: Pools[_Connection, asyncio.Semaphore] = Pools(
-            self._routing, conninfo, arguments, lambda: asyncio.Semaphore(pool_size)
+            self._routing,
+            conninfo,
+            arguments,
+            lambda: asyncio.Semaphore(pool_size),
+            insecure_secrets,
         )
 
     async def __aenter__(self) -> Self:

@@ -16,6 +16,8 @@ import psycopg
 from psycopg.conninfo import make_conninfo
 
 from ..router import Unavailable
+from .entries import ShardingError
+from .passwords import is_own_host
 
 T = TypeVar("T")
 
@@ -53,10 +55,25 @@ class Address(NamedTuple):
 
 
 class Login:
-    """Connects to one address with one set of credentials. Thread-safe."""
+    """Connects to one address with one set of credentials. Thread-safe.
 
-    def __init__(self, address: Address) -> None:
-        self._address, self._has_connected = address, False
+    With ``opt_in``, it refuses other hosts, and the error names that setting.
+    """
+
+    def __init__(self, address: Address, opt_in: str | None = None) -> None:
+        self._address, self._opt_in, self._has_connected = address, opt_in, False
+
+    def _check_host(self) -> None:
+        host, port = self._address
+        try:
+            if not self._opt_in or is_own_host(host, port):
+                return
+        except OSError as error:
+            raise Unavailable(error) from error
+        raise ShardingError(
+            f"{host}:{port} is on another host and no sslmode is set, so a password would go to an "
+            f"unverified server, perhaps in plaintext; set sslmode=verify-full, or {self._opt_in}"
+        )
 
     def _raise_if_outage(self, error: psycopg.OperationalError) -> None:
         timed_out = isinstance(error, psycopg.errors.ConnectionTimeout)
@@ -69,6 +86,7 @@ class Login:
 
     def connect(self, dial: Callable[[], T]) -> T:
         """Raises ``Unavailable`` in an outage, and otherwise the error of ``dial``."""
+        self._check_host()
         try:
             return self._connected(dial())
         except psycopg.OperationalError as error:
@@ -81,6 +99,8 @@ class Login:
 
     async def connect_async(self, dial: Callable[[], Awaitable[T]]) -> T:
         """``connect`` for asyncio."""
+        if self._opt_in:
+            await asyncio.to_thread(self._check_host)
         try:
             return self._connected(await dial())
         except psycopg.OperationalError as error:

@@ -18,8 +18,9 @@ from psycopg.conninfo import conninfo_to_dict
 
 from ..snapshot import Member
 from ..table import Table
-from .connecting import CONNECT_SECONDS, Address, Login
+from .connecting import CONNECT_SECONDS, Login
 from .entries import ShardingError
+from .passwords import is_unprotected
 from .routing import Routing
 
 C = TypeVar("C", bound="psycopg.BaseConnection[Any]")
@@ -32,10 +33,9 @@ class Pool(Generic[C, S]):
     """Thread-safe. A caller holds one of the ``permits`` while it has a connection."""
 
     def __init__(
-        self, address: Address | None, arguments: dict[str, Any], permits: S
+        self, login: Login | None, arguments: dict[str, Any], permits: S
     ) -> None:
-        self.login = Login(address) if address else None
-        self.arguments, self.permits = arguments, permits
+        self.login, self.arguments, self.permits = login, arguments, permits
         self._idle: deque[tuple[float, C]] = deque()
         self._lock = threading.Lock()
         self._is_closed = False
@@ -78,8 +78,10 @@ class Pools(Generic[C, S]):
         conninfo: str,
         arguments: dict[str, Any],
         permits: Callable[[], S],
+        insecure_secrets: bool,
     ) -> None:
         self._routing, self._permits = routing, permits
+        self._insecure_secrets = insecure_secrets
         # A prepared statement would stay in the session, which a pooler gives to others.
         defaults: dict[str, Any] = {"prepare_threshold": None}
         if "PGCONNECT_TIMEOUT" not in os.environ:
@@ -115,7 +117,10 @@ class Pools(Generic[C, S]):
                 # PGHOSTADDR would override the host.
                 server = {**address._asdict(), "hostaddr": ""} if address else {}
                 arguments = {**self._arguments, **server}
-                self._pools[key] = Pool(address, arguments, self._permits())
+                is_exposed = is_unprotected(arguments) and not self._insecure_secrets
+                opt_in = "insecure_secrets=True" if is_exposed else None
+                login = Login(address, opt_in) if address else None
+                self._pools[key] = Pool(login, arguments, self._permits())
                 self._pruned_at = None
             return self._pools[key]
 

@@ -66,7 +66,8 @@ class Shards:
     ``timeout`` limits the opening of a transaction, in seconds. ``pool_size`` limits the
     connections to each shard. ``address`` returns the host:port to use for a node, such as
     its pooler's. ``modulus`` is that of ``slot_function = "modulo"``. ``text_tenants``
-    allows strings that look like UUIDs in upper case or without hyphens.
+    allows strings that look like UUIDs in upper case or without hyphens. ``insecure_secrets``
+    lets a password go to a shard on another host although no ``sslmode`` is set.
     """
 
     def __init__(
@@ -79,13 +80,18 @@ class Shards:
         address: Callable[[Member], str] | None = None,
         modulus: int | None = None,
         text_tenants: bool = False,
+        insecure_secrets: bool = False,
         **arguments: Any,
     ) -> None:
         check_sizes(pool_size, modulus)
         self._modulus, self._text_tenants = modulus, text_tenants
         self._routing = Routing(ring and require_sync(ring, "Shards"), address, timeout)
         self._pools: Pools[_Connection, threading.Semaphore] = Pools(
-            self._routing, conninfo, arguments, lambda: threading.Semaphore(pool_size)
+            self._routing,
+            conninfo,
+            arguments,
+            lambda: threading.Semaphore(pool_size),
+            insecure_secrets,
         )
 
     def __enter__(self) -> Self:
