@@ -155,8 +155,12 @@ class AttachedPartitions(PostgresCase):
         self.source.sql(f"{DETACH_LATER}; {ATTACH_LATER}")
         self.move(self.source, self.target, [0, 1])
         self.source.sql(FORGET)
-        self.assertRegex(self.task("delete", self.source, self.target, [1]), NO_RECORD)
-        self.source.sql(RELOAD)
+        error = self.task("delete", self.source, self.target, [1], 1)
+        self.assertRegex(error, NO_RECORD)
+        self.assertEqual(len(self.source.sql("TABLE readings")), 4)
+        self.apply_remedy(error)
+        self.task("delete", self.source, self.target, [1])
+        self.source.sql(f"{FORGET}; {RELOAD}")
         self.refuse_deletion(self.source, self.target)
 
     @pytest.mark.long
@@ -263,7 +267,9 @@ class AttachedPartitions(PostgresCase):
         self.assertEqual((months(self.source), months(self.target)), ([], [1, 2, 3]))
 
     @pytest.mark.long
-    def test_maintenance_and_a_restore_do_not_stop_a_deletion(self) -> None:
+    def test_a_deletion_needs_a_confirmation_after_a_restore_but_not_maintenance(
+        self,
+    ) -> None:
         self.start()
         self.move(self.source, self.target, [0, 1])
         self.source.sql(f"""ALTER TABLE second RENAME TO renamed;
@@ -272,7 +278,8 @@ class AttachedPartitions(PostgresCase):
         self.postgres("install", self.source)
         self.step("delete")
         self.restore_source()
-        self.assertRegex(self.task("delete", self.source, self.target, [1]), NO_RECORD)
+        self.apply_remedy(self.task("delete", self.source, self.target, [1], 1))
+        self.task("delete", self.source, self.target, [1])
         self.assertEqual(self.source.sql("TABLE readings"), [])
 
     @pytest.mark.long
@@ -287,6 +294,7 @@ class AttachedPartitions(PostgresCase):
         self.settle()
         self.source.sql(FORGET)
         self.expect(f"store_notice.*db1.*{NO_RECORD}")
+        self.apply_remedy(self.health())
         self.source.sql(f"{DETACH_LATER}; {ATTACH_LATER}")
         self.expect("CRITICAL store_diverged.*db1.*partition public.second has rows")
         self.apply_remedy(self.health())

@@ -1,5 +1,7 @@
 """The current server and mover finish a join on shards that have a release's guard."""
 
+from concurrent.futures import ThreadPoolExecutor, wait
+
 import pytest
 from compatibility import released_ring
 from harness.pg_case import MOVED, SEALED, TABLES, PostgresCase, Shard, rows
@@ -8,6 +10,9 @@ from harness.pg_server import NEWEST, OLDEST, Postgres
 NO_SEQUENCE_USED = "55000"
 # The application wrote these rows before the copies, and never again.
 UNCHANGED = "SELECT tenant_id, xmin::text FROM events WHERE note = 'version 1'"
+# The shards come from dumps, so the deletion of their old rows waits for this.
+CONFIRM_PARTITIONS = """UPDATE annulus.changes SET key = array_remove(key, 'inferred')
+    WHERE slot < 0 AND 'inferred' = ANY (key)"""
 
 
 class ReleasedGuardTest(PostgresCase):
@@ -84,7 +89,12 @@ class ReleasedGuardTest(PostgresCase):
 
         released_ring.start_server(self)
         self.start_mover()
-        owners = released_ring.finish_join(self, self.expected)
+        with ThreadPoolExecutor() as pool:
+            join = pool.submit(released_ring.finish_join, self, self.expected)
+            while wait([join], timeout=0.2).not_done:
+                for shard in source, target:
+                    shard.sql(CONFIRM_PARTITIONS)
+            owners = join.result()
 
         found: list[str] = []
         for name, shard in self.shards.items():

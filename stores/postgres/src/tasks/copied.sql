@@ -3,6 +3,7 @@
 --   'catalog ID'  A restore or pg_upgrade recreates the catalog, which gives every attachment another ID.
 --   'inferred'    No mover recorded the IDs. They are those from before the slot's last change of state, or
 --                 from before the restore, which creates constraints after it has attached the partitions.
+--                 Nothing is erased until the operator removes this entry.
 --   'refused'     A partition was found to have uncopied rows, so nothing may be inferred after a restore.
 --   'NAME IDS'    A partition whose rows the operator has given up.
 WITH attached AS MATERIALIZED (

@@ -126,10 +126,7 @@ impl PostgresMover {
         }
         match session.provenance(tables).await? {
             Provenance::Copied => {}
-            Provenance::Inferred(risk) => {
-                // `annulus postgres task` runs no audit, and logs only errors.
-                tracing::error!(node = session.member.node, ?slots, %risk, "erasing a copy without a record of its partitions");
-            }
+            Provenance::Inferred(risk) => return Err(TaskError::new(risk)),
             Provenance::Uncopied(refusal) => return Err(TaskError::new(refusal)),
         }
         let stage = format!("{}; {}", keep_records_sql(slots), update(slots, STAGE));

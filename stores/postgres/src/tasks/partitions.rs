@@ -23,7 +23,7 @@ const IS_COPY: &str = "state IN ('staged', 'fenced', 'retained')";
 /// What is known about the partitions' rows in the copies that a session's member does not serve.
 pub(super) enum Provenance {
     Copied,
-    /// The catalog shows nothing amiss, but no record proves it. The text is for the operator.
+    /// The catalog shows nothing amiss, but no record proves it. The text names the operator's confirmation.
     Inferred(String),
     /// The text names a partition and the remedy.
     Uncopied(String),
@@ -97,11 +97,16 @@ impl Session {
             for table in tables.iter().filter(|table| table.partitioned) {
                 let is_inferred = "'inferred' = ANY (copied)";
                 if let Some(slot) = self.find_slot(table, &table.sql(), is_inferred).await? {
+                    if let Err(error) = self.run(&self.store_inferred_sql()).await {
+                        tracing::warn!(%error, "cannot store the records that an operator must confirm");
+                    }
                     return Ok(Provenance::Inferred(format!(
                         "table {table} has old rows of slot {slot}, but a restore or an older mover has left no record \
-                         of the partitions that were copied. If you attached a loaded partition during that move or \
-                         before the restore, the slot's deletion erases rows that its owner lacks: see \
-                         docs/postgres/guarantees.md#a-partition-misses-a-move"
+                         of the partitions that were copied, so their deletion waits. If you attached a loaded partition \
+                         during that move or before the restore, copy its rows that their owners lack. Then let the mover \
+                         erase them, by running this on {} as the mover's role: \
+                         `UPDATE annulus.changes SET key = array_remove(key, 'inferred') WHERE slot < 0`",
+                        self.member.node
                     )));
                 }
             }
@@ -169,12 +174,17 @@ impl Session {
     async fn record_refusal(&self) {
         let statements = format!(
             "{}; UPDATE annulus.changes SET key = array_append(key, 'refused') WHERE {} AND 'refused' <> ALL (key)",
-            store_sql(&self.copies_sql("slot, copied", "copied IS DISTINCT FROM stored")),
+            self.store_inferred_sql(),
             is_record_sql(&self.slots)
         );
         if let Err(error) = self.run(&statements).await {
             tracing::warn!(%error, "cannot record that a partition has uncopied rows");
         }
+    }
+
+    /// A remedy can change only a record that is stored.
+    fn store_inferred_sql(&self) -> String {
+        store_sql(&self.copies_sql("slot, copied", "copied IS DISTINCT FROM stored"))
     }
 
     /// A query on the columns of `copied.sql`, for the session's copies that do not serve.
