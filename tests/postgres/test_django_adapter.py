@@ -577,16 +577,15 @@ class ShardedTest(unittest.TestCase):
         with tenant(self.far):
             self.assertEqual(User.objects.get(team=self.far), user)
         self.assertFalse(self.second.sql("TABLE django_session"))
-        for team in (self.near, self.far):
+        for team, refusal in [
+            (self.near, "a shared table was written"),
+            (self.far, "this shard subscribes to it"),
+        ]:
             with tenant(team):
-                with self.assertRaisesRegex(
-                    db.DatabaseError, "a shared table was written"
-                ):
+                with self.assertRaisesRegex(db.ProgrammingError, refusal):
                     User.objects.using("default").filter(id=user.id).update(email="x")
                 with (
-                    self.assertRaisesRegex(
-                        db.DatabaseError, "a shared table was written"
-                    ),
+                    self.assertRaisesRegex(db.ProgrammingError, refusal),
                     transaction.atomic(),
                 ):
                     value("INSERT INTO tracker_slug VALUES ('raw') RETURNING name")

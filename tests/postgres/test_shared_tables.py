@@ -6,8 +6,9 @@ from contextlib import suppress
 from unittest.mock import patch
 
 import psycopg
+import pytest
 from harness.pg_case import TABLES, PostgresCase, Shard
-from harness.pg_server import APP, MOVER, NEWEST, OLDEST, Postgres
+from harness.pg_server import ADMIN, APP, MOVER, NEWEST, OLDEST, Postgres
 from harness.processes import HOST, wait_until
 from owned_case import REFUSED, OwnedCase
 
@@ -16,6 +17,17 @@ CREATE TABLE users (id bigint PRIMARY KEY);
 CREATE TABLE posts (id bigint PRIMARY KEY, tenant_id bigint NOT NULL, author bigint REFERENCES users ON DELETE CASCADE);
 """
 USERS = '[[reference]]\nname = "users"'
+SHARED = '[shared]\npublication = "shared"\nconnection_file = "shared.conninfo"'
+PUBLISHED = """
+CREATE TABLE emails (id int PRIMARY KEY, owner bigint REFERENCES users ON DELETE SET NULL, address text)
+    PARTITION BY LIST (id);
+CREATE TABLE all_emails PARTITION OF emails DEFAULT;
+CREATE TABLE plans (id int PRIMARY KEY);
+INSERT INTO users VALUES (1), (2);
+INSERT INTO emails VALUES (1, 1, 'one'), (2, NULL, 'two');
+CREATE PUBLICATION shared FOR TABLE users, emails;
+"""
+EVERY_SHARD = "SELECT annulus.enter_all(); SET LOCAL annulus.every_shard = on"
 LACKS = r"db2 lacks 1 row\(s\) of the reference table public.users"
 # What the large hosted services give their administrator.
 HOSTED = f"""
@@ -77,6 +89,70 @@ class References(PostgresCase):
         with self.target.connect() as db, db.transaction():
             db.execute("DELETE FROM users WHERE id = 2")
             self.assertRegex(self.task("fence", *self.pair, code=1), LACKS)
+
+
+class Replicated(OwnedCase):
+    """`users` and its partitioned child `emails` are published, and `plans` is not."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        server = Postgres(self.processes, OLDEST, {"wal_level": "logical"})
+        self.writer = self.database_with(SCHEMA + PUBLISHED, server)
+        login = f"host={HOST} port={server.port} dbname={self.database} user={ADMIN}"
+        (self.directory / "shared.conninfo").write_text(login)
+        self.write_tables(["posts"], SHARED)
+        for name in "users", "emails", "plans":
+            self.list_table("reference", name)
+        self.install()
+        self.start_ring()
+        self.subscriber = self.database_with(on=Postgres(self.processes, NEWEST))
+        self.prepare(self.subscriber)
+
+    def assert_refused(self, shard: Shard, statement: str, reason: str) -> None:
+        with self.assertRaisesRegex(psycopg.errors.InsufficientPrivilege, reason):
+            shard.sql(statement, user=APP)
+
+    def test_a_write_that_would_miss_other_shards_is_refused(self) -> None:
+        self.join(self.subscriber)
+        [(slot,), *_] = self.subscriber.sql("SELECT unnest(annulus.enter_all())")
+        delete = "DELETE FROM users WHERE id = 1"
+        for statement in [
+            "INSERT INTO users VALUES (7)",
+            f"{EVERY_SHARD}; INSERT INTO users VALUES (7)",
+            "UPDATE emails SET address = 'here'",
+            "SELECT annulus.enter_all(); UPDATE emails SET address = 'here'",
+            f"SELECT annulus.enter({slot}); {delete}",
+            "INSERT INTO all_emails VALUES (7)",
+            "TRUNCATE all_emails",
+        ]:
+            self.assert_refused(self.subscriber, statement, "subscribes to it")
+        rekey = "UPDATE users SET id = 3 WHERE id = 2"
+        for statement in delete, rekey:
+            self.assert_refused(self.writer, statement, "on its writer alone")
+
+        for shard in self.subscriber, self.writer:
+            shard.sql("INSERT INTO plans VALUES (1)", user=APP)
+            shard.sql(f"SELECT annulus.enter_all(); {delete}", user=APP)
+            shard.sql(f"{EVERY_SHARD}; {rekey}", user=APP)
+        changes = """UPDATE users SET id = id; DELETE FROM emails WHERE id = 2;
+            INSERT INTO users VALUES (4)"""
+        self.writer.sql(changes, user=APP)
+        users = "TABLE users ORDER BY id"
+        wait_until("the new user", lambda: self.subscriber.sql(users) == [(3,), (4,)])
+        self.assertEqual(self.subscriber.sql("TABLE emails"), [(1, None, "one")])
+
+        self.subscriber.sql("ALTER TABLE all_emails DISABLE TRIGGER annulus_shared")
+        self.expect("store_unverified.*shared table public.emails has a missing")
+        self.postgres("install", self.writer, self.subscriber)
+        self.assert_refused(self.subscriber, "DELETE FROM emails", "subscribes to it")
+
+    @pytest.mark.long
+    def test_a_shard_takes_writes_once_it_no_longer_subscribes(self) -> None:
+        self.subscriber.sql("DROP SUBSCRIPTION shared_db2")
+        self.subscriber.sql("INSERT INTO users VALUES (7)", user=APP)
+        self.mover.kill()
+        self.postgres("uninstall", self.writer, self.subscriber)
+        self.writer.sql("DELETE FROM users", user=APP)
 
 
 class Hosted(OwnedCase):
@@ -142,8 +218,7 @@ class Hosted(OwnedCase):
         self.enterContext(patch.dict(os.environ, PGPASSWORD="secret"))
         login = f"host={HOST} port={writer.server.port} dbname={self.database} user=boss password=secret"
         (self.directory / "shared.conninfo").write_text(login)
-        shared = '[shared]\npublication = "shared"\nconnection_file = "shared.conninfo"'
-        self.write_file("boss", shared)
+        self.write_file("boss", SHARED)
         self.grant_as_boss(writer)
         self.postgres("install", writer)
         self.postgres("enforce", writer)

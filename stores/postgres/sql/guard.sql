@@ -49,7 +49,7 @@ END $$;
 -- The version is in the body, so that it goes back if an older release installs its guard again.
 CREATE OR REPLACE FUNCTION annulus.admit(wanted integer, seen pg_snapshot, entering boolean)
 RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
--- Guard version 2.
+-- Guard version 3.
 DECLARE
     here annulus.slots;
     outdated boolean;
@@ -189,7 +189,7 @@ DECLARE
         WHERE state IN ('serving', 'fenced') OR EXISTS (SELECT FROM annulus.standalone)
            OR state IS NULL AND NOT EXISTS (SELECT FROM annulus.member) ORDER BY slot);
 BEGIN
-    PERFORM set_config('annulus.entered', ',', true);
+    PERFORM set_config('annulus.entered', ',', true), set_config('annulus.visiting', 'on', true);
     PERFORM annulus.enter(slot, seen) FROM unnest(owned) slot;
     RETURN owned;
 END $$;
@@ -202,7 +202,7 @@ DECLARE
         SELECT slot FROM annulus.slots
         WHERE slot = ANY (wanted) AND (state = 'serving' OR EXISTS (SELECT FROM annulus.standalone)) ORDER BY slot);
 BEGIN
-    PERFORM set_config('annulus.entered', ',', true);
+    PERFORM set_config('annulus.entered', ',', true), set_config('annulus.visiting', 'on', true);
     PERFORM annulus.enter(slot, seen) FROM unnest(served) slot;
     RETURN served;
 END $$;

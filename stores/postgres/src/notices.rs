@@ -60,8 +60,8 @@ pub(crate) async fn shared_keys(
         is_subscribed || shared.is_some_and(|shared| publications.contains(&shared.publication))
     });
     Ok(listing(
-        "a replicated update runs no ON UPDATE action, so changing a shared row's key leaves rows on the other shards \
-         that point to nothing, through the foreign key(s) ",
+        "a replicated update runs no ON UPDATE action, so a shared row's key must change on every shard, \
+         despite the foreign key(s) ",
         &keys,
         ". See docs/postgres/shared.md#change-a-shared-key",
     ))
@@ -117,7 +117,10 @@ pub(crate) async fn about_guard(
         notices.push(format!(
             "the guard has version {version}: {INSTALL} to upgrade it to version {GUARD_VERSION}, also during a move"
         ));
-        return Ok(notices);
+        // The upgrade from version 1 also decides who reads the change log.
+        if version == 1 {
+            return Ok(notices);
+        }
     }
     let access = log_access(db, config).await?;
     notices.extend(access.iter().map(|it| format!("{}: {INSTALL}", it.message)));

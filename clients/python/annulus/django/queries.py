@@ -188,6 +188,8 @@ def _run_and_check(delete: Callable[[], None]) -> None:
         # PostgreSQL cannot detect a deadlock that spans shards.
         limit_lock_waits(connection.connection)
     with connection.cursor() as cursor:
+        # Django's cascade can also update shared rows.
+        cursor.execute("SET LOCAL annulus.every_shard = on")
         cursor.execute("SELECT 1 FROM annulus.slots WHERE state = 'retained' LIMIT 1")
         retains_rows = cursor.fetchone() is not None
         try:

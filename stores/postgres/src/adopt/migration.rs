@@ -45,7 +45,8 @@ pub struct MigrationShard {
     pub address: String,
     /// The ring that it has joined.
     pub ring: Option<String>,
-    /// Options for libpq with which a session sees the rows of the slots that the shard serves now.
+    /// Options for libpq with which a session sees the rows of the slots that the shard serves now, and may
+    /// update and delete the rows of replicated shared tables.
     pub options: String,
     /// How many slots have rows here that have left or are arriving.
     pub old_slots: u64,
@@ -111,7 +112,10 @@ impl<'a> Migration<'a> {
             shards.push(MigrationShard {
                 address: db.address().to_owned(),
                 ring: row.get(0),
-                options: format!("-c annulus.entered=,{}", String::from_iter(served)),
+                options: format!(
+                    "-c annulus.every_shard=on -c annulus.entered=,{}",
+                    String::from_iter(served)
+                ),
                 old_slots: row.get::<_, i64>(2).unsigned_abs(),
                 is_enforced: row.get(3),
                 is_writer: self.writer == Some(at),

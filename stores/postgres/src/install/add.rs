@@ -2,8 +2,8 @@
 
 use super::{
     guard,
-    installed::{self, Relation, problem},
-    remove, slot,
+    installed::{self, GRANTS, Relation, problem},
+    remove, shared, slot,
     step::Step,
     texts,
 };
@@ -60,11 +60,7 @@ pub(super) async fn plan(
                 "role {} lacks the owner's privileges on table {name}",
                 config.user
             );
-            return Err(problem(
-                db,
-                message,
-                "run the output of `annulus postgres grants --tables FILE` as an administrator",
-            ));
+            return Err(problem(db, message, GRANTS));
         }
         if has_schema && !relation.was_guarded && !relation.is_partition {
             check_rows_are_served(db, table).await?;
@@ -87,13 +83,15 @@ pub(super) async fn plan(
         }
         index_steps.extend(index(relation, table));
     }
+    steps.extend(shared::plan(db, config).await?);
     steps.extend(index_steps);
     Ok(steps)
 }
 
 fn schema_sql(config: &TablesFile, tables: &[Table]) -> String {
     let state = include_str!("../../sql/state.sql");
-    [&slot::sql(config), state, &guard::functions(tables)].join("\n")
+    let shared = include_str!("../../sql/shared.sql");
+    [&slot::sql(config), state, shared, &guard::functions(tables)].join("\n")
 }
 
 /// Adds only the `annulus` schema, for tables that a dump will create with their triggers.

@@ -28,11 +28,18 @@ fn script(config: &TablesFile) -> String {
         .staying()
         .map(|table| literal(&table.sql()))
         .collect();
+    let shared: Vec<_> = config
+        .references
+        .iter()
+        .map(|table| literal(&table.sql()))
+        .collect();
     let declarations = [
         format!("mover name := {};", literal(&config.user)),
         format!("database name := {};", literal(&config.database)),
         format!("moving text[] := ARRAY[{}]::text[];", moving.join(", ")),
         format!("staying text[] := ARRAY[{}]::text[];", staying.join(", ")),
+        format!("shared text[] := ARRAY[{}]::text[];", shared.join(", ")),
+        format!("has_publication boolean := {};", config.shared.is_some()),
         format!("has_consumers boolean := {has_consumers};"),
     ];
     let body = include_str!("../../sql/grants.sql")

@@ -64,10 +64,12 @@ pub(super) fn problem(db: &Connection, message: String, fix: &str) -> Error {
     Error::Requirements(vec![Problem::new(db, message, fix)])
 }
 
-const INSTALL: &str = "run `annulus postgres install --tables FILE ADDRESS`";
+pub(super) const GRANTS: &str =
+    "run the output of `annulus postgres grants --tables FILE` as an administrator";
+pub(super) const INSTALL: &str = "run `annulus postgres install --tables FILE ADDRESS`";
 const ENFORCE: &str = "run `annulus postgres enforce --tables FILE ADDRESS`";
 
-fn needs(db: &Connection, message: String, command: &str) -> Error {
+pub(super) fn needs(db: &Connection, message: String, command: &str) -> Error {
     problem(db, message, &command.replace("ADDRESS", db.address()))
 }
 
@@ -97,7 +99,7 @@ pub(super) async fn has_schema(db: &Connection) -> Result<bool, Error> {
 }
 
 /// The version in `guard.sql`.
-pub(crate) const GUARD_VERSION: i32 = 2;
+pub(crate) const GUARD_VERSION: i32 = 3;
 
 /// Returns `None` if the guard is not installed. Version 1, of release 0.4.0, does not name itself.
 pub(crate) async fn guard_version(db: &Connection) -> Result<Option<i32>, Error> {

@@ -8,6 +8,7 @@ mod guard;
 mod installed;
 mod preflight;
 mod remove;
+mod shared;
 mod slot;
 mod step;
 
@@ -17,6 +18,7 @@ pub(crate) use add::create_schema;
 pub(crate) use converge::converge;
 pub use grants::grants;
 pub(crate) use installed::{GUARD_VERSION, check_installed, guard_version, served};
+pub(crate) use shared::check_shared_tables;
 
 use self::step::Step;
 use crate::{Config, Connection, Error, SetupError, TablesFile, catalog::Catalog, error::At as _};

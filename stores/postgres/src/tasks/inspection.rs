@@ -14,7 +14,10 @@ use super::{
     session::{Session, USE_INDEXES},
 };
 use crate::{
-    Error, TablesFile, catalog::Catalog, catalog_cache::fingerprint, install::check_installed,
+    Error, TablesFile,
+    catalog::Catalog,
+    catalog_cache::fingerprint,
+    install::{check_installed, check_shared_tables},
     notices,
 };
 
@@ -110,7 +113,8 @@ async fn check_guard(
     }
     check_installed(db, config, has_moved && !config.allow_unenforced).await?;
     let misplaced = refuse_unowned_rows_sql(&catalog?.tables, &session.slots);
-    session.run(&format!("{USE_INDEXES}; {misplaced}")).await
+    session.run(&format!("{USE_INDEXES}; {misplaced}")).await?;
+    check_shared_tables(db, config).await
 }
 
 async fn find_notices(config: &TablesFile, session: &Session) -> Result<Vec<String>> {

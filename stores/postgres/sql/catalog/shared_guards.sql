@@ -1,0 +1,18 @@
+-- Each reference table, with the fields of `install::shared::SharedTable`.
+SELECT json_build_object(
+    'name', n.label,
+    'relations', array_agg(c.oid::regclass::text),
+    'is_subscribed', bool_or(c.oid IN (SELECT srrelid FROM pg_subscription_rel)),
+    'may_add_triggers', bool_and(has_table_privilege(c.oid, 'TRIGGER')),
+    'may_lock', has_table_privilege(n.oid, 'UPDATE, DELETE, TRUNCATE'),
+    'publication', CASE WHEN bool_and(triggers.found = 2) AND min(triggers.argument) = max(triggers.argument)
+                        THEN min(triggers.argument) END)::text
+FROM named n, LATERAL (SELECT n.oid UNION SELECT relid::oid FROM pg_partition_tree(n.oid)) part(oid)
+JOIN pg_class c ON c.oid = part.oid,
+LATERAL (
+    SELECT count(*) AS found, min(convert_from(rtrim(tgargs, '\x00'::bytea), getdatabaseencoding())) AS argument
+    FROM pg_trigger WHERE tgrelid = c.oid AND tgname IN ('annulus_shared', 'annulus_shared_truncate') AND tgenabled = 'O'
+) triggers
+WHERE is_reference AND c.relkind IN ('r', 'p')
+GROUP BY n.oid, n.label
+ORDER BY n.label

@@ -1,0 +1,48 @@
+-- Refuses a write to a replicated shared table that would leave the shards different. The argument names the publication.
+-- Its triggers are ordinary ones, so a subscription's own writes do not fire them.
+CREATE OR REPLACE FUNCTION annulus.check_shared_write() RETURNS trigger
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    root regclass := coalesce(pg_partition_root(TG_RELID), TG_RELID::regclass);
+    -- A visit to all tenants deletes a shared row on every shard, and the foreign keys' actions may update others.
+    runs_everywhere boolean := TG_OP <> 'INSERT' AND (current_setting('annulus.every_shard', true) = 'on'
+        OR current_setting('annulus.visiting', true) = 'on' AND (TG_OP = 'DELETE' OR pg_trigger_depth() > 1));
+    comparison text;
+    changes_key boolean := true;
+BEGIN
+    IF runs_everywhere THEN
+        NULL;
+    ELSIF EXISTS (SELECT FROM pg_subscription_rel WHERE root = coalesce(pg_partition_root(srrelid), srrelid::regclass)) THEN
+        RAISE insufficient_privilege USING
+            MESSAGE = format('cannot %s the shared table %s here: this shard subscribes to it, so no other shard would get the write',
+                             CASE TG_OP WHEN 'INSERT' THEN 'insert into' WHEN 'DELETE' THEN 'delete from' ELSE lower(TG_OP) END, root),
+            HINT = 'Connect to the writer of the shared tables.' || CASE TG_OP WHEN 'INSERT' THEN ''
+                ELSE ' If you run this statement on every shard, first run SET LOCAL annulus.every_shard = on.' END;
+    ELSIF TG_OP IN ('UPDATE', 'DELETE') THEN
+        -- A subscriber checks no foreign key, so the rows of its unpublished tables would point to nothing.
+        WITH published AS MATERIALIZED (
+            SELECT coalesce(pg_partition_root(relid), relid::regclass) AS name
+            FROM pg_publication, pg_get_publication_tables(pubname::text) WHERE pubname = TG_ARGV[0])
+        SELECT string_agg(DISTINCT CASE attgenerated WHEN ''
+                   THEN format('ROW(($1).%1$I)::text <> ROW(($2).%1$I)::text', attname) ELSE 'false' END, ' OR ')
+        INTO comparison
+        FROM pg_trigger JOIN pg_constraint k ON k.oid = tgconstraint AND confrelid = tgrelid
+        JOIN pg_attribute ON attrelid = confrelid AND attnum = ANY (confkey)
+        WHERE tgrelid = TG_RELID AND root IN (TABLE published)
+          AND coalesce(pg_partition_root(conrelid), conrelid::regclass) NOT IN (TABLE published);
+        IF comparison IS NOT NULL AND TG_OP = 'UPDATE' THEN
+            EXECUTE 'SELECT ' || comparison INTO changes_key USING OLD, NEW;
+        END IF;
+        IF comparison IS NOT NULL AND changes_key THEN
+            RAISE insufficient_privilege USING
+                MESSAGE = format('cannot %s the shared table %s on its writer alone: rows on other shards may point to it',
+                                 CASE TG_OP WHEN 'DELETE' THEN 'delete a row of' ELSE 'change a key of' END, root),
+                HINT = 'Run the statement on every shard, after SELECT annulus.enter_all()'
+                    || CASE TG_OP WHEN 'DELETE' THEN '.' ELSE ' and SET LOCAL annulus.every_shard = on.' END;
+        END IF;
+    END IF;
+    IF TG_OP = 'DELETE' THEN
+        RETURN OLD;
+    END IF;
+    RETURN NEW;
+END $$;
