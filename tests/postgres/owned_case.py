@@ -1,6 +1,7 @@
 """Databases as an application's team has them: the application's role owns the tables."""
 
 import os
+import re
 import tomllib
 from typing import Any
 from unittest.mock import patch
@@ -26,12 +27,12 @@ class OwnedCase(PostgresCase):
         return shard
 
     def init(self, shard: Shard, tenant: str) -> dict[str, Any]:
-        """Writes the drafted file, and returns its contents."""
+        """Writes the drafted file with every guess accepted, and returns the draft."""
         line = [self.binary, "postgres", "init", "--tenant", tenant, shard.address]
         draft = self.execute(line).replace(
             "\nuser =", f"\nslot_bits = {self.slot_bits}\nuser ="
         )
-        (self.directory / TABLES).write_text(draft)
+        (self.directory / TABLES).write_text(re.sub("(?m)^undecided = .*", "", draft))
         return tomllib.loads(draft)
 
     def list_table(self, section: str, name: str, tenant: str = "") -> None:

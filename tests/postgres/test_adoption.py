@@ -259,6 +259,7 @@ line" (id int PRIMARY KEY, "orgId" int NOT NULL);
         marked = re.findall(r'# DECIDE\. (\w+): .*\n.*\nname = "(.*)"', text)
         expected = [("Sharded", "transfers"), ("Shared", "users")]
         self.assertEqual(marked, [*expected, ("Local", "post_bodies")])
+        self.assertEqual(draft["undecided"], [name for _, name in marked])
         self.assertIn("post_id may point to posts without a foreign key", text)
         self.assertIn({"name": "schema_migrations"}, draft["reference"])
         for tenant, error in [("orgs.Id", "are id, owner_id"), ("orgs", "no table")]:

@@ -211,7 +211,10 @@ class Requirements(PostgresCase):
         for shard in second, first:
             shard.sql("CREATE TABLE files (note int)")
             self.assertIn("not list public.files", self.task("copy", *pair, code=1))
-        self.write_tables(["t"], '[[local]]\nname = "files"')
+        local = '[[local]]\nname = "files"'
+        self.write_tables(["t"], f'undecided = ["files"]\n{local}')
+        self.assertIn("1 undecided table", self.task("copy", *pair, code=1))
+        self.write_tables(["t"], local)
         for name in ["copy", "catch_up"]:
             self.task(name, *pair)
         first.sql(CREATE_AT_FENCE)

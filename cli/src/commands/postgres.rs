@@ -15,7 +15,7 @@ use annulus_postgres::{Error, Login, PostgresMover, Setup, SetupError, TablesFil
 use annulus_proto::v1;
 use annulus_ring::{Endpoint, RingName};
 use clap::{Args, Subcommand};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use self::report::Report;
 use crate::{
@@ -38,6 +38,8 @@ pub enum PostgresCommand {
         tenant: String,
         #[command(flatten)]
         database: Database,
+        #[command(flatten)]
+        secrets: Secrets,
     },
     /// Print the SQL with which an administrator gives the mover's role its privileges
     #[command(after_help = "Example:\n  annulus postgres grants --tables tables.toml")]
@@ -97,17 +99,29 @@ pub enum PostgresCommand {
     },
 }
 
-/// The `--tables` flag.
+/// The `--insecure-secrets` flag.
+#[derive(Debug, Default, Args, Deserialize)]
+#[serde(default)]
+pub struct Secrets {
+    /// Send passwords to other hosts although no TLS mode is set, so to unverified servers and perhaps in plaintext
+    #[arg(long)]
+    pub insecure_secrets: bool,
+}
+
+/// The flags that describe the mover's login.
 #[derive(Debug, Args)]
 pub struct Tables {
     /// File that names the database, the mover's role and the tables (TOML)
     #[arg(long, value_name = "FILE")]
     tables: PathBuf,
+    #[command(flatten)]
+    secrets: Secrets,
 }
 
 impl Tables {
     fn load(&self) -> Result<TablesFile> {
-        TablesFile::load(&self.tables).map_err(failure)
+        let file = TablesFile::load(&self.tables).map_err(failure)?;
+        Ok(file.with_insecure_secrets(self.secrets.insecure_secrets))
     }
 
     /// Where the script of fixes goes.
@@ -181,8 +195,13 @@ pub async fn run(global: &Global, command: PostgresCommand) -> Result {
             let sql = tables.load()?.grants();
             render::print(global.output, &Script { sql })
         }
-        PostgresCommand::Init { tenant, database } => {
-            let (login, server) = database.split();
+        PostgresCommand::Init {
+            tenant,
+            database,
+            secrets,
+        } => {
+            let (mut login, server) = database.split();
+            login.insecure_secrets = secrets.insecure_secrets;
             let drafted = annulus_postgres::draft(&login, &server, &tenant).await;
             let toml = drafted.map_err(login_failure)?;
             render::print(global.output, &Draft { toml })

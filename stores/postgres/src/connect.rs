@@ -139,7 +139,8 @@ impl Drop for Connection {
 ///
 /// # Errors
 /// [`Error::Connect`] if the login fails or takes 10 seconds, and for a pooler, a standby or a server older
-/// than PostgreSQL 15. [`Error::File`] for an unusable password or TLS file.
+/// than PostgreSQL 15. [`Error::File`] for an unusable password or TLS file. [`Error::Refused`] if a password would go
+/// to another host under the default TLS mode.
 pub async fn connect(config: &Config, address: &str) -> Result<Connection, Error> {
     TablesFile::from(config.clone()).connect(address).await
 }
@@ -157,7 +158,7 @@ impl TablesFile {
 }
 
 async fn open(config: &TablesFile, address: &str) -> Result<Connection, Error> {
-    let mut login = login(config, address)?;
+    let mut login = login(config, address).await?;
     let connector = config.tls.connector(config.verifies_host)?;
     let (client, mut socket) = match login.connect(connector.clone()).await {
         Ok(connected) => connected,
@@ -222,7 +223,7 @@ fn is_tls_error(error: &tokio_postgres::Error) -> bool {
     cause.is_some_and(|it| it.is::<rustls::Error>())
 }
 
-fn login(config: &Config, address: &str) -> Result<tokio_postgres::Config, Error> {
+async fn login(config: &TablesFile, address: &str) -> Result<tokio_postgres::Config, Error> {
     let (host, port) = split_address(address)?;
     let mut login = tokio_postgres::Config::new();
     login
@@ -237,6 +238,18 @@ fn login(config: &Config, address: &str) -> Result<tokio_postgres::Config, Error
         .keepalives_interval(KEEPALIVE_INTERVAL)
         .keepalives_retries(KEEPALIVE_RETRIES);
     if let Some(password) = password(config)? {
+        // The driver needs one host for each IP address.
+        for (index, ip) in config
+            .check_password_route(address)
+            .await?
+            .into_iter()
+            .enumerate()
+        {
+            if index > 0 {
+                login.host(host);
+            }
+            login.hostaddr(ip);
+        }
         login.password(password);
     }
     Ok(login)

@@ -13,6 +13,7 @@ mod quote;
 mod repair;
 mod requirements;
 mod review;
+mod secrets;
 mod tables_file;
 mod tasks;
 mod tls;

@@ -14,7 +14,7 @@ use toml::{
     de::{DeTable, DeValue, Deserializer},
 };
 
-use crate::{Config, Error, ReferenceTable};
+use crate::{Config, Error, ReferenceTable, TlsMode};
 
 const DEFAULT_MAX_PAUSE: Duration = Duration::from_secs(2);
 const MAX_PAUSES: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(60);
@@ -29,12 +29,20 @@ pub struct TablesFile {
     pub(crate) allow_consumers: Vec<String>,
     /// The reference tables that may differ between shards, as `name` or `schema.name`.
     pub(crate) allow_differences: Vec<String>,
+    /// The tables whose drafted entries the user has yet to check.
+    pub(crate) undecided: Vec<String>,
     /// How long the mover may hold up a slot's new transactions while it waits for the open ones.
     pub(crate) max_pause: Duration,
     /// How a new shard follows the shared tables that change.
     pub(crate) shared: Option<Shared>,
     /// False for `verify-ca`, which [`Config`] has as `verify-full`.
     pub(crate) verifies_host: bool,
+    /// Whether the user chose the TLS mode.
+    pub(crate) has_tls_mode: bool,
+    /// Whether the TLS settings come from libpq's variables, and not from a file.
+    pub(crate) takes_tls_from_environment: bool,
+    /// Whether a password may go to another host without a chosen TLS mode.
+    pub(crate) insecure_secrets: bool,
     /// Whether the login is that of a test database's owner.
     pub(crate) is_for_tests: bool,
     capacity: Option<Capacity>,
@@ -56,13 +64,15 @@ struct NewerKeys {
     local: Vec<ReferenceTable>,
     allow_consumers: Vec<String>,
     allow_differences: Vec<String>,
+    undecided: Vec<String>,
     max_pause: Option<MaxPause>,
     shared: Option<Shared>,
     capacity: Option<Capacity>,
     capacities: BTreeMap<String, Capacity>,
 }
 
-const NEWER_KEYS: [&str; 7] = [
+const NEWER_KEYS: [&str; 8] = [
+    "undecided",
     "shared",
     "local",
     "allow_consumers",
@@ -146,21 +156,27 @@ impl TablesFile {
         for key in NEWER_KEYS {
             document.get_mut().remove(key);
         }
-        let mut verifies_host = true;
+        let (mut verifies_host, mut has_tls_mode) = (true, false);
         if let Some(DeValue::Table(tls)) = document.get_mut().get_mut("tls").map(Spanned::get_mut)
             && let Some(DeValue::String(mode)) = tls.get_mut("mode").map(Spanned::get_mut)
-            && mode == "verify-ca"
         {
-            (*mode, verifies_host) = ("verify-full".into(), false);
+            has_tls_mode = true;
+            if mode == "verify-ca" {
+                (*mode, verifies_host) = ("verify-full".into(), false);
+            }
         }
         Ok(Self {
             verifies_host,
+            has_tls_mode,
+            takes_tls_from_environment: false,
+            insecure_secrets: false,
             is_for_tests: false,
             shared: newer.shared,
             config: Config::deserialize(Deserializer::from(document))?,
             locals: newer.local,
             allow_consumers: newer.allow_consumers,
             allow_differences: newer.allow_differences,
+            undecided: newer.undecided,
             max_pause: newer.max_pause.map_or(DEFAULT_MAX_PAUSE, |it| it.0),
             capacity: newer.capacity,
             capacities: newer.capacities,
@@ -196,6 +212,9 @@ impl TablesFile {
 impl From<Config> for TablesFile {
     fn from(config: Config) -> Self {
         Self {
+            has_tls_mode: config.tls.mode != TlsMode::default(),
+            takes_tls_from_environment: false,
+            insecure_secrets: false,
             config,
             locals: Vec::new(),
             shared: None,
@@ -203,6 +222,7 @@ impl From<Config> for TablesFile {
             is_for_tests: false,
             allow_consumers: Vec::new(),
             allow_differences: Vec::new(),
+            undecided: Vec::new(),
             max_pause: DEFAULT_MAX_PAUSE,
             capacity: None,
             capacities: BTreeMap::new(),

@@ -41,7 +41,8 @@ pub struct Tls {
 pub enum TlsMode {
     /// Never encrypts.
     Disable,
-    /// Encrypts if the server allows it, and accepts any certificate.
+    /// Encrypts if the server allows it, and accepts any certificate. Unless a tables file names this mode, it sends
+    /// no password to another host.
     #[default]
     Prefer,
     /// Always encrypts, and accepts any certificate.

@@ -5,9 +5,12 @@ use std::{num::NonZeroU64, path::PathBuf};
 use clap::Args;
 use serde::Deserialize;
 
-use super::{daemon::CommonArgs, reloading::Reloading};
+use super::{
+    daemon::CommonArgs,
+    reloading::{Reloading, Settings},
+};
 use crate::{
-    commands::postgres::failure,
+    commands::postgres::{Secrets, failure},
     daemons::{closing::Closing, config::required, copying::rate, keys},
     exit::Result,
     input::{Global, values::parse_rate},
@@ -24,6 +27,9 @@ pub struct MoverArgs {
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     #[serde(rename = "copy_bytes_per_second", deserialize_with = "rate")]
     throttle: Option<u64>,
+    #[command(flatten)]
+    #[serde(skip)]
+    secrets: Secrets,
     #[command(flatten)]
     #[serde(skip)]
     common: CommonArgs,
@@ -43,6 +49,12 @@ pub async fn run(global: &Global, mut args: MoverArgs) -> Result {
     let file: MoverArgs = daemon.file.parse()?;
     fill!(args, file; tables, throttle);
     let path = required(args.tables, "--tables", "tables")?;
-    let mover = Reloading::open(path, args.throttle.and_then(NonZeroU64::new)).map_err(failure)?;
+    let stored: Secrets = daemon.file.parse()?;
+    let settings = Settings {
+        path,
+        throttle: args.throttle.and_then(NonZeroU64::new),
+        insecure_secrets: args.secrets.insecure_secrets || stored.insecure_secrets,
+    };
+    let mover = Reloading::open(settings).map_err(failure)?;
     daemon.run(closing, mover).await
 }

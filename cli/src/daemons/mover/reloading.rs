@@ -3,7 +3,7 @@
 use std::{
     collections::VecDeque,
     num::NonZeroU64,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -13,9 +13,22 @@ use annulus_postgres::{Error, PostgresMover, TablesFile};
 
 /// Each task and audit uses the file as it is then. A running task keeps the one that it began with.
 pub(super) struct Reloading {
-    path: PathBuf,
-    throttle: Option<NonZeroU64>,
+    settings: Settings,
     loaded: Mutex<Loaded>,
+}
+
+/// What stays the same when the file changes.
+pub(super) struct Settings {
+    pub path: PathBuf,
+    pub throttle: Option<NonZeroU64>,
+    pub insecure_secrets: bool,
+}
+
+impl Settings {
+    fn load(&self) -> Result<Arc<PostgresMover>, Error> {
+        let file = TablesFile::load(&self.path)?.with_insecure_secrets(self.insecure_secrets);
+        PostgresMover::with_file(file, self.throttle).map(Arc::new)
+    }
 }
 
 struct Loaded {
@@ -28,12 +41,11 @@ struct Loaded {
 }
 
 impl Reloading {
-    pub fn open(path: PathBuf, throttle: Option<NonZeroU64>) -> Result<Self, Error> {
-        let text = annulus_util::read_toml_text(&path).ok();
-        let movers = [load(&path, throttle)?].into();
+    pub fn open(settings: Settings) -> Result<Self, Error> {
+        let text = annulus_util::read_toml_text(&settings.path).ok();
+        let movers = [settings.load()?].into();
         Ok(Self {
-            path,
-            throttle,
+            settings,
             loaded: Mutex::new(Loaded {
                 text,
                 problem: None,
@@ -48,16 +60,17 @@ impl Reloading {
 
     fn current(&self) -> Arc<PostgresMover> {
         let mut loaded = self.loaded();
+        let path = &self.settings.path;
         // A pipe can be read only once.
-        let is_stream = self.path.metadata().is_ok_and(|it| !it.is_file());
+        let is_stream = path.metadata().is_ok_and(|it| !it.is_file());
         if !is_stream
-            && let text = annulus_util::read_toml_text(&self.path).ok()
+            && let text = annulus_util::read_toml_text(path).ok()
             && text != loaded.text
         {
             loaded.text = text;
-            loaded.problem = match load(&self.path, self.throttle) {
+            loaded.problem = match self.settings.load() {
                 Ok(mover) => {
-                    tracing::info!(path = %self.path.display(), "loaded the changed tables file");
+                    tracing::info!(path = %path.display(), "loaded the changed tables file");
                     loaded.movers.retain(|it| Arc::strong_count(it) > 1);
                     loaded.movers.push_front(mover);
                     None
@@ -72,10 +85,6 @@ impl Reloading {
         }
         Arc::clone(&loaded.movers[0])
     }
-}
-
-fn load(path: &Path, throttle: Option<NonZeroU64>) -> Result<Arc<PostgresMover>, Error> {
-    PostgresMover::with_file(TablesFile::load(path)?, throttle).map(Arc::new)
 }
 
 impl Perform for Reloading {

@@ -77,14 +77,25 @@ fn render(login: &Login, tables: &mut [(&Table, &Verdict)]) -> String {
     };
     tables.sort_by_key(|(_, verdict)| (verdict.is_certain, section(verdict).0));
     let count = |rank| tables.iter().filter(|it| section(it.1).0 == rank).count();
+    let doubtful = tables.iter().filter(|(_, verdict)| !verdict.is_certain);
+    let doubtful: Vec<String> = doubtful
+        .map(|(table, _)| string(&table.to_string()))
+        .collect();
+    let undecided = match doubtful.is_empty() {
+        true => String::new(),
+        false => format!(
+            "# No tenant moves until you have checked these tables' entries and deleted this key.\nundecided = [{}]\n",
+            doubtful.join(", ")
+        ),
+    };
     let mut text = format!(
         "# Drafted by annulus postgres init: {} sharded, {} shared and {} local table(s).\n\
          # The first {} need your decision. docs/postgres/reference.md explains the keys.\n\
-         database = {}\nuser = \"annulus_mover\"\n{}",
+         database = {}\nuser = \"annulus_mover\"\n{undecided}{}",
         count(0),
         count(1),
         count(2),
-        tables.iter().filter(|it| !it.1.is_certain).count(),
+        doubtful.len(),
         string(&login.database),
         login.tls_section()
     );

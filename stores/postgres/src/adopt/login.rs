@@ -16,6 +16,8 @@ pub struct Login {
     pub tls_mode: Option<String>,
     /// A tables file's `tls.ca`.
     pub ca: Option<PathBuf>,
+    /// Lets the password go to another host without a `tls_mode`.
+    pub insecure_secrets: bool,
 }
 
 impl Login {
@@ -32,6 +34,7 @@ impl Login {
             user,
             tls_mode,
             ca: ca.map(|it| std::path::absolute(&it).unwrap_or_else(|_| it.into())),
+            insecure_secrets: false,
         }
     }
 
@@ -56,11 +59,13 @@ impl Login {
             string(&self.user),
             self.tls_section()
         );
-        TablesFile::parse(&text).map_err(|reason| {
+        let mut file = TablesFile::parse(&text).map_err(|reason| {
             Error::Refused(format!(
                 "the database, the role or PGSSLMODE is invalid: {reason}"
             ))
-        })
+        })?;
+        file.takes_tls_from_environment = true;
+        Ok(file.with_insecure_secrets(self.insecure_secrets))
     }
 }
 
@@ -90,6 +95,8 @@ impl TablesFile {
         }
         let (mut file, owner) = (self.clone(), login.file()?);
         (file.verifies_host, file.is_for_tests) = (owner.verifies_host, true);
+        (file.has_tls_mode, file.takes_tls_from_environment) = (owner.has_tls_mode, true);
+        file.insecure_secrets |= owner.insecure_secrets;
         let config = &mut file.config;
         (config.database, config.user) = (owner.config.database, owner.config.user);
         (config.password_file, config.tls) = (None, owner.config.tls);

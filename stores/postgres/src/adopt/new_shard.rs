@@ -81,6 +81,13 @@ impl NewShard {
             Error::Refused("the ring has no shard to take the schema from".to_owned())
         })?;
         let (address, login) = (&self.address, self.admin_login(config));
+        // The administrator's session carries these passwords, even if its own login needs none.
+        if password(config)?.is_some() {
+            config.check_password_route(address).await?;
+        }
+        if let Some(shared) = &config.shared {
+            shared.check_password_routes(config, address).await?;
+        }
         // A migration would miss the new shard, which no ring lists yet.
         let mut locked = Vec::new();
         for other in &self.others {

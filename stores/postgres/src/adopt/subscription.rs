@@ -6,10 +6,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     Connection, Error, Progress, TablesFile,
-    connect::secret,
+    connect::{secret, split_address},
     error::At as _,
     install::texts,
     quote::{ident, literal, qualified},
+    secrets::{exposes_password, has_password},
     tables_file::Shared,
 };
 
@@ -26,13 +27,12 @@ impl Shared {
         )
     }
 
-    /// The quoted names of the tables that `shard` publishes or subscribes to. It also tests the connection file.
+    /// The quoted names of the tables that `shard` publishes or subscribes to.
     pub(super) async fn tables(
         &self,
         shard: &Connection,
         config: &TablesFile,
     ) -> Result<Vec<String>, Error> {
-        self.connection()?;
         let (address, publication) = (shard.address(), &self.publication);
         let query = format!(
             "SELECT DISTINCT nspname::text, relname::text FROM (
@@ -107,6 +107,26 @@ impl Shared {
 
     fn connection(&self) -> Result<String, Error> {
         secret(&self.connection_file, "a connection string")
+    }
+
+    /// Fails unless the connection string's password may go to the shard at `address`, and from there to the writer.
+    pub(super) async fn check_password_routes(
+        &self,
+        config: &TablesFile,
+        address: &str,
+    ) -> Result<(), Error> {
+        let connection = self.connection()?;
+        if !config.insecure_secrets && exposes_password(&connection, split_address(address)?.0) {
+            return Err(Error::Refused(format!(
+                "{} has a password but no sslmode, so {address} would send it to an unverified server, perhaps in \
+                 plaintext: add sslmode=verify-full and sslrootcert, or pass --insecure-secrets",
+                self.connection_file.display()
+            )));
+        }
+        if has_password(&connection) {
+            config.check_password_route(address).await?;
+        }
+        Ok(())
     }
 
     /// Creates the subscription unless there is one, and waits for its first copy.
