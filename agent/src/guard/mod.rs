@@ -406,7 +406,12 @@ impl EpochGuard {
             slot,
         };
         if trust.is_old(view, slot) {
-            return Err(Verdict::No(refusal()));
+            // Without a failover, no retry will succeed soon.
+            let epoch = view.epoch();
+            return Err(Verdict::No(match trust::acknowledges_alone(view, slot) {
+                true => Refusal::NoCopy { epoch, slot },
+                false => refusal(),
+            }));
         }
         if trust.is_unproven(view, slot) && !self.terms().may_lose_entries() {
             return Err(Verdict::Later(refusal()));

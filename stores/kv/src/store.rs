@@ -19,6 +19,7 @@ mod error;
 pub(crate) mod file_system;
 mod handle;
 mod in_place;
+mod lineage;
 mod merge;
 mod progress;
 mod ranges;
@@ -520,26 +521,62 @@ impl Store {
         self.reading(slot, Copy::Live)?.holds(record)
     }
 
-    /// The live replica's records above `from`, in version order.
-    pub(crate) fn above(
+    /// The live replica's records that a quorum may lack, in version order. This node must be the slot's owner.
+    pub(crate) async fn unconfirmed(
         &self,
         slot: Slot,
-        from: Option<Position>,
+        is_cache: bool,
     ) -> Result<Vec<Record>, StoreError> {
+        let (known, revived) = {
+            let (catalog, copy) = (self.shared().catalog(), Copy::Live);
+            let area = catalog.replica(slot, copy);
+            let area = area.ok_or(StoreError::Missing { slot, copy })?;
+            // A cache's owner can begin a term without recording a fork.
+            let known = match !is_cache && area.began_with_unreached_position() {
+                true => None,
+                // A replica with no acknowledged position was copied from its owner.
+                false => area.acknowledged.or(area.held),
+            };
+            if area.highest() <= known && area.lineage.revived.is_none() {
+                return Ok(Vec::new());
+            }
+            (known, area.lineage.revived)
+        };
+        let is_in_doubt = move |version: Position| {
+            Some(version) > known
+                || revived.is_some_and(|(lowest, highest)| (lowest..=highest).contains(&version))
+        };
+        self.read(move |store| {
+            let from = known.map(|known| {
+                revived.map_or(known, |(lowest, _)| known.min(lineage::just_before(lowest)))
+            });
+            let mut records = Vec::new();
+            for record in store.reading(slot, Copy::Live)?.cut(from).records {
+                records.extend(Some(record?).filter(|record| is_in_doubt(record.version)));
+            }
+            records.sort_by_key(|record| record.version);
+            Ok(records)
+        })
+        .await
+    }
+
+    /// The live replica's records above `from`, in version order.
+    #[cfg(test)]
+    fn above(&self, slot: Slot, from: Option<Position>) -> Result<Vec<Record>, StoreError> {
         let records = self.reading(slot, Copy::Live)?.cut(from).records;
         let mut records = records.collect::<Result<Vec<_>, _>>()?;
         records.sort_by_key(|record| record.version);
         Ok(records)
     }
 
-    /// Queues records for one replica, along with the slot's `acknowledged` position. On `Ok`, the writer
+    /// Queues records for one replica, along with their owner's term and `acknowledged` position. On `Ok`, the writer
     /// thread calls `done` once they are durable or have failed. On `Err`, nothing was queued.
     pub(crate) fn submit(
         &self,
         slot: Slot,
         copy: Copy,
         records: Vec<Record>,
-        acknowledged: Option<Position>,
+        acknowledged: Option<(Epoch, Position)>,
         done: Done,
     ) -> Result<(), StoreError> {
         let merge = Merge {
@@ -562,7 +599,7 @@ impl Store {
         slot: Slot,
         copy: Copy,
         records: Vec<Record>,
-        acknowledged: Option<Position>,
+        acknowledged: Option<(Epoch, Position)>,
         admission: impl Send + 'static,
     ) -> Result<(), StoreError> {
         wait_for_job(|done| {
