@@ -224,6 +224,7 @@ impl Settings {
             values::endpoints(&self.daemon.global.endpoints, "--endpoints")?,
         );
         config.dial = self.daemon.tls.clone().into();
+        config.insecure = self.daemon.insecure;
         let start = match OutdatedState::beside(&self.identity_dir()).remains() {
             true => Sidecar::start_outdated,
             false => Sidecar::start,

@@ -40,7 +40,11 @@ pub const AGENT: Keys = Keys("agent", &[NODE, DAEMON, GLOBAL, AGENT_ONLY, JOIN, 
 pub const MOVER: Keys = Keys("mover", &[MOVING, GLOBAL, "exec args sizes"]);
 pub const POSTGRES: Keys = Keys(
     "postgres mover",
-    &[MOVING, GLOBAL, "tables copy_bytes_per_second"],
+    &[
+        MOVING,
+        GLOBAL,
+        "tables copy_bytes_per_second insecure_secrets",
+    ],
 );
 pub const RELAY: Keys = Keys("relay", &[DAEMON, GLOBAL, RELAY_ONLY]);
 pub const HAPROXY: Keys = Keys("haproxy sync", &["ring dir socket probes", GLOBAL]);

@@ -200,6 +200,7 @@ fn settings(daemon: &Daemon, args: RedisServeArgs) -> Result<(RedisNodeConfig, R
     };
     let mut options = RedisNodeOptions::default();
     options.tls = daemon.tls.clone();
+    options.insecure = daemon.insecure;
     options.keep_on_restart = redis.keep_on_restart || file.keep_on_restart;
     options.server_tls.ca = redis.server_ca;
     options.server_tls.identity = config::pair("server", redis.server_cert, redis.server_key)?;

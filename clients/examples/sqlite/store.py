@@ -7,6 +7,7 @@ Requests run one at a time, each in a transaction, so every check is atomic with
 import argparse
 import hashlib
 import json
+import os
 import sqlite3
 import threading
 from contextlib import suppress
@@ -206,6 +207,7 @@ if __name__ == "__main__":
     parser.add_argument("port", type=int)
     arguments = parser.parse_args()
     server = Server(("127.0.0.1", arguments.port), Handler)
+    os.umask(0o077)  # Other local users must not read the rows.
     Handler.store = Store(arguments.file)
     with suppress(KeyboardInterrupt):
         server.serve_forever()

@@ -1,6 +1,6 @@
 //! One node: its storage, its handlers and its start.
 
-use std::path::Path;
+use std::{fs::File, os::unix::fs::OpenOptionsExt as _, path::Path};
 
 use annulus_shard::{
     BoxError, Bytes, Change, Config, Shard, Slot, Storage, Visitor, client::Client,
@@ -22,9 +22,13 @@ const RECORDS: Slot = Slot(u32::MAX);
 pub struct Disk(Database);
 
 impl Disk {
-    /// Opens or creates the file.
+    /// Opens the file, or creates it so that only its owner can read it.
     pub fn open(path: &Path) -> Result<Self> {
-        let disk = Self(Database::builder().set_cache_size(32 << 20).create(path)?);
+        let mut options = File::options();
+        options.read(true).write(true).create(true).truncate(false);
+        let mut builder = Database::builder();
+        builder.set_cache_size(32 << 20);
+        let disk = Self(builder.create_file(options.mode(0o600).open(path)?)?);
         disk.apply(RECORDS, &[])?; // Creates the table.
         Ok(disk)
     }
