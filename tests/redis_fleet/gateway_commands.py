@@ -3,6 +3,7 @@
 import hashlib
 import os
 import random
+import re
 
 from harness.gateway_wire import Command
 
@@ -58,8 +59,8 @@ TYPES = ("string", "list", "hash", "set", "zset", "geo", "stream")
 
 
 def comparable(reply: bytes) -> bytes:
-    """Drops a script error's line, which the gateway's wrapper cannot learn after a tail call."""
-    return reply.replace(b"@user_script:1.", b"@user_script.")
+    """Drops a script error's place, which the gateway's wrapper writes in one form for all servers."""
+    return re.sub(rb" script: (\w+, )?on @user_script(:1)?\.", b"", reply)
 
 
 class Generator:

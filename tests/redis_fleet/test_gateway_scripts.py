@@ -24,6 +24,8 @@ VALID = [
     "return redis.call('COPY', KEYS[1], KEYS[2], 'REPLACE')",
     "return redis.call('OBJECT', 'ENCODING', table.remove(KEYS))",
     "return redis.pcall('INCR', KEYS[1])",
+    "return redis.pcall('SET', KEYS[1], nil)",
+    "return redis.pcall('FLUSHDB', nil)",
     "return {pcall(redis.call, 'INCR', KEYS[1])}",
     "#!lua\nreturn redis.call('DEL', unpack(KEYS))",
     "#!lua",
@@ -60,7 +62,6 @@ UNNAMED = [
     "'SORT', KEYS[1], 'By', 'weight:*'",
     "'SORT_RO', KEYS[1], 'LIMIT', 0, 1, 'GET', '*'",
     "'NOSUCH', KEYS[1]",
-    "'GET', nil",
     "",
 ]
 

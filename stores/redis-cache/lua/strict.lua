@@ -19,6 +19,15 @@ do
     return name == 'move' or name == 'migrate'
   end
 
+  -- Whether an argument is nil or a table, for example. The server then runs nothing, and has the better error.
+  local function is_malformed(...)
+    local args = {...}
+    for at = 1, select('#', ...) do
+      if type(args[at]) ~= 'string' and type(args[at]) ~= 'number' then return true end
+    end
+    return false
+  end
+
   function try(...)
     local name = tostring((...)):lower()
     if name == 'time' or name == 'ping' or name == 'echo' or name == 'info' or name == 'publish' then
@@ -26,6 +35,7 @@ do
     end
     local keys, reason = run('command', 'getkeys', ...), nil
     if #keys == 0 then
+      if is_malformed(...) then return run(...) end
       reason = 'its keys are unknown (' .. (keys.err or 'it names none') .. ')'
     elseif hides_keys(name, ...) then
       reason = 'it uses keys that it does not name'
