@@ -98,7 +98,8 @@ test('mutual TLS', { skip: !BINARY && 'ANNULUS_BIN is not set' }, async (t) => {
     const second = new Client(relay, 'users', options);
     t.after(() => second.close());
     await until(() => second.status().lastError ?? second.status().endpoint);
-    assert.match(second.status().lastError ?? 'connected', /relay\/leaked is revoked/);
+    // The status code shows that the handshake failed, before any message was read.
+    assert.match(second.status().lastError ?? 'connected', /UNAVAILABLE.*relay\/leaked is revoked/);
   });
 
   for (const [endpoint, tls, cause] of [
