@@ -8,6 +8,7 @@ use serde::Deserialize;
 use tokio::sync::Notify;
 use tracing::info;
 
+pub use super::gateway::StrictArgs;
 use super::{
     cannot_start,
     config::{self, required},

@@ -40,7 +40,7 @@ use self::{certs::Certs, cluster::Cluster, display::Display, plan::Plan, summary
 use crate::{
     admin::survey,
     commands::kv,
-    daemons::closing::Closing,
+    daemons::{closing::Closing, redis::StrictArgs},
     exit::{Failure, Result},
     input::Global,
     output::render::{self, grouped},
@@ -52,6 +52,9 @@ const DEMO_ARGS: [&str; 6] = ["keys", "raw_keys", "key_count", "short", "layout"
 
 /// `annulus dev`.
 #[derive(Clone, Debug, Args)]
+#[command(mut_group("StrictArgs", |group| {
+    group.requires("redis").conflicts_with_all(DEMO_ARGS).conflicts_with_all(["empty", "postgres"])
+}))]
 pub struct DevArgs {
     /// Skip the demo: run one server without rings until Ctrl-C
     #[arg(long, group = "mode", conflicts_with_all = DEMO_ARGS)]
@@ -59,10 +62,9 @@ pub struct DevArgs {
     /// Skip the demo: run a ring of three Redis or Valkey servers and a gateway until Ctrl-C
     #[arg(long, group = "mode", conflicts_with_all = DEMO_ARGS)]
     pub redis: bool,
-    /// With --redis, refuse a script's use of any key that it has not declared
-    #[arg(long, requires = "redis", conflicts_with_all = DEMO_ARGS)]
-    #[arg(conflicts_with_all = ["empty", "postgres"])]
-    pub strict_scripts: bool,
+    /// The gateway's checks, with `--redis`.
+    #[command(flatten)]
+    pub strict: StrictArgs,
     /// Run another demo, which grows a PostgreSQL database from one shard to three under load
     #[arg(long, group = "mode", conflicts_with_all = DEMO_ARGS)]
     pub postgres: bool,

@@ -23,7 +23,7 @@ use super::{
     empty::{CHECK_INTERVAL, choose_port},
 };
 use crate::{
-    daemons::closing::Closing,
+    daemons::{closing::Closing, redis::StrictArgs},
     exit::{Failure, Result},
     input::Global,
     output::render::{self, Render},
@@ -45,14 +45,7 @@ pub async fn run(global: &Global, args: &DevArgs) -> Result {
     let mut cluster =
         Cluster::without_nodes(global, &home.dir, &[choose_port(None)?], Certs::default())?;
     let serving = async {
-        let ready = start(
-            &mut cluster,
-            &home.dir,
-            &program,
-            gateway,
-            args.strict_scripts,
-        )
-        .await?;
+        let ready = start(&mut cluster, &home.dir, &program, gateway, &args.strict).await?;
         render::print_item(global.output, &ready)?;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -94,7 +87,7 @@ async fn start(
     dir: &Path,
     program: &Path,
     gateway: u16,
-    strict_scripts: bool,
+    strict: &StrictArgs,
 ) -> Result<Ready> {
     let (began, logs) = (Instant::now(), dir.join("logs"));
     let deadline = began + START_LIMIT;
@@ -144,7 +137,7 @@ async fn start(
         cluster.wait_to_retry(error, deadline).await?;
     }
     let mut args = words(format!("redis proxy {common} --listen=127.0.0.1:{gateway}"));
-    args.extend(strict_scripts.then(|| "--strict-scripts".to_owned()));
+    args.extend(strict.flags());
     cluster.add(Process::new("gateway", &logs, args))?;
     // This needs every server.
     await_reply(cluster, gateway, b"DBSIZE\r\n", deadline).await?;
