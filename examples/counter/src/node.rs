@@ -25,10 +25,8 @@ impl Disk {
     /// Opens the file, or creates it so that only its owner can read it.
     pub fn open(path: &Path) -> Result<Self> {
         let mut options = File::options();
-        options.read(true).write(true).create(true).truncate(false);
-        let mut builder = Database::builder();
-        builder.set_cache_size(32 << 20);
-        let disk = Self(builder.create_file(options.mode(0o600).open(path)?)?);
+        options.append(true).create(true).mode(0o600).open(path)?;
+        let disk = Self(Database::builder().set_cache_size(32 << 20).create(path)?);
         disk.apply(RECORDS, &[])?; // Creates the table.
         Ok(disk)
     }
