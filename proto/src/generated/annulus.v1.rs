@@ -1672,7 +1672,7 @@ pub struct SetOwnerRequest {
     #[prost(uint64, tag = "6")]
     pub expected_term: u64,
     /// The ring's generation, read together with that epoch. Fails with StaleTerm if the ring has been recovered or created
-    /// again since, which can reuse an epoch. 0 = not checked. Version 0.4.0 ignores this field.
+    /// again since, which can reuse an epoch. 0 = generation 1, so it is required once that has happened.
     #[prost(uint64, tag = "7")]
     pub expected_generation: u64,
 }
@@ -3364,6 +3364,9 @@ pub struct SetWarmUpRequest {
     /// Absent = incoming replicas start empty.
     #[prost(message, optional, tag = "3")]
     pub warm_up: ::core::option::Option<WarmUp>,
+    /// States that `warm_up` is absent on purpose. Required then in JSON.
+    #[prost(bool, tag = "4")]
+    pub off: bool,
 }
 #[derive(Eq, Hash)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3375,8 +3378,8 @@ pub struct FoundRingRequest {
     /// The initial members. Empty = every node whose join was requested before the bootstrap.
     #[prost(string, repeated, tag = "3")]
     pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Accept fewer nodes than rf, or too few zones to spread the replicas. Also accept, for the queued joins
-    /// of other nodes, that their stores delete keys that the ring did not write.
+    /// Accept fewer nodes than rf, or too few zones to spread the replicas. Also accept, for several initial
+    /// members and for queued joins, that their stores delete keys that the ring did not write.
     #[prost(bool, tag = "4")]
     pub accept: bool,
     /// External rings: import this assignment instead of computing one. Its nodes are initial members too. Without
@@ -3426,8 +3429,8 @@ pub struct DrainNodeRequest {
     /// after a restart, and on an exclusive ring its drain goes before other changes.
     #[prost(bool, tag = "6")]
     pub on_exit: bool,
-    /// Cache rings: drop the keys whose format their new server cannot read. Without this, from feature level 5,
-    /// the first such key aborts the change. `accept` also has this effect in every other request for a change.
+    /// Cache rings: drop or evict the keys that cannot be copied, as to a full server. Without this, the change
+    /// is refused or aborted. `accept` also has this effect in every other request for a change.
     #[prost(bool, tag = "7")]
     pub accept: bool,
 }
@@ -3559,7 +3562,7 @@ pub struct ConvertRequest {
     /// Double the slots or change the layout even if a node seems to lack the disk space for the moves.
     #[prost(bool, tag = "9")]
     pub ignore_space: bool,
-    /// As in DrainNodeRequest.
+    /// As in DrainNodeRequest. A cache's new hash needs it, because that deletes every entry.
     #[prost(bool, tag = "10")]
     pub accept: bool,
 }
@@ -3768,6 +3771,9 @@ pub struct AutoRemoveRequest {
     /// How long a member may be down before it is removed. Absent = never remove it.
     #[prost(uint64, optional, tag = "3")]
     pub after_ms: ::core::option::Option<u64>,
+    /// States that `after_ms` is absent on purpose. Required then in JSON.
+    #[prost(bool, tag = "4")]
+    pub never: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetSelfServiceRequest {
@@ -3806,6 +3812,9 @@ pub struct DiscardRetainedRequest {
     /// The node whose retained replicas to discard. Empty = all nodes.
     #[prost(string, tag = "3")]
     pub node: ::prost::alloc::string::String,
+    /// States that `node` is empty on purpose. Required then in JSON.
+    #[prost(bool, tag = "4")]
+    pub all: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BrakeRequest {
@@ -3816,6 +3825,9 @@ pub struct BrakeRequest {
     /// The reason for the pause or deletion hold, for display. Absent = release it.
     #[prost(string, optional, tag = "3")]
     pub reason: ::core::option::Option<::prost::alloc::string::String>,
+    /// States that `reason` is absent on purpose. Required then in JSON.
+    #[prost(bool, tag = "4")]
+    pub release: bool,
 }
 /// The response to a successful mutation. A rejection is a gRPC error.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
