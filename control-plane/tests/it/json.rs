@@ -620,6 +620,11 @@ async fn a_missing_or_null_field_never_reverses_a_call() {
     for (method, mut fields, field) in [
         ("HoldRing", json!({}), "reason"),
         ("PauseRing", json!({"release": false}), "reason"),
+        (
+            "CreateRing",
+            json!({"external": true, "recover": true}),
+            "hash_tags",
+        ),
         ("SetAutoRemove", json!({}), "after_ms"),
         ("SetWarmUp", json!({}), "warm_up"),
         ("DiscardRetained", json!({"node": ""}), "node"),

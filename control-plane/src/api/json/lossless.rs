@@ -1,12 +1,12 @@
 //! Refuses JSON from which `prost-reflect` would silently lose something: a repeated key, an integer's last digits, or
 //! the difference between a missing field and its default.
 
-use std::{collections::HashMap, fmt};
+use std::fmt;
 
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-use super::required;
+use super::required::{self, Stated};
 
 /// Below this, parsing a float cannot turn one integer into another.
 const EXACT_FLOAT_LIMIT: f64 = 1e15;
@@ -22,14 +22,14 @@ pub(super) fn field(message: &MessageDescriptor, name: &str) -> Option<FieldDesc
 pub(super) struct LosslessMessage<'a>(pub &'a MessageDescriptor);
 
 impl<'de> Visitor<'de> for LosslessMessage<'_> {
-    type Value = ();
+    type Value = Stated;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let mut stated: HashMap<String, bool> = HashMap::new();
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Stated, A::Error> {
+        let mut stated: Stated = Stated::new();
         let mut has_unknown_key: bool = false;
         while let Some(name) = map.next_key::<String>()? {
             let Some(field) = field(self.0, &name) else {
@@ -43,10 +43,10 @@ impl<'de> Visitor<'de> for LosslessMessage<'_> {
             }
         }
         // An unknown key may be the missing field misspelled, and gets a better message later.
-        if has_unknown_key {
-            return Ok(());
+        if !has_unknown_key {
+            required::check_keys(self.0, &stated).map_err(Error::custom)?;
         }
-        required::check_keys(self.0, &stated).map_err(Error::custom)
+        Ok(stated)
     }
 }
 
@@ -106,7 +106,7 @@ impl<'de> Visitor<'de> for LosslessValue<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
         match self.0.kind() {
-            Kind::Message(message) => LosslessMessage(&message).visit_map(map),
+            Kind::Message(message) => LosslessMessage(&message).visit_map(map).map(drop),
             _ => IgnoredAny.visit_map(map).map(drop),
         }
     }

@@ -20,7 +20,8 @@ pub(super) fn parse(descriptor: &MessageDescriptor, json: &[u8]) -> Result<Dynam
 
     let mut outline = serde_json::Deserializer::from_str(text);
     let checked = outline.deserialize_map(LosslessMessage(descriptor));
-    checked.and_then(|()| outline.end()).map_err(|error| {
+    let checked = checked.and_then(|stated| outline.end().map(|()| stated));
+    let stated: required::Stated = checked.map_err(|error| {
         if error.is_data() {
             error.to_string()
         } else {
@@ -39,7 +40,7 @@ pub(super) fn parse(descriptor: &MessageDescriptor, json: &[u8]) -> Result<Dynam
             None => format!("{error}; {expected}"),
         }
     })?;
-    required::check_flags(&request)?;
+    required::check_flags(&request, &stated)?;
     Ok(request)
 }
 

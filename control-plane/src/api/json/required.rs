@@ -7,6 +7,9 @@ use std::collections::HashMap;
 
 use prost_reflect::{DynamicMessage, MessageDescriptor, ReflectMessage as _};
 
+/// The fields of one JSON object by name, and whether each has a value other than `null`.
+pub(super) type Stated = HashMap<String, bool>;
+
 #[derive(Clone, Copy)]
 enum Rule {
     /// The field is present, and not `null`.
@@ -15,10 +18,18 @@ enum Rule {
     NotNull,
     /// The field is set and not empty, or else this flag is true. Only for a request's own fields.
     OrFlag(&'static str),
+    /// As `Explicit`, if this flag is true. Only for a request's own fields.
+    ExplicitIf(&'static str),
 }
 
 /// Each message, its field, the rule, and what the field's default would do.
-const RULES: [(&str, &str, Rule, &str); 12] = [
+const RULES: [(&str, &str, Rule, &str); 13] = [
+    (
+        "CreateRingRequest",
+        "hash_tags",
+        Rule::ExplicitIf("recover"),
+        "miss the stored keys that have a hash tag",
+    ),
     (
         "BrakeRequest",
         "reason",
@@ -95,36 +106,40 @@ fn rules_of(
     own.map(|&(_, field, rule, effect)| (field, rule, effect))
 }
 
-/// Checks the keys of one JSON object. `stated` has each field's name, and whether its value is other than `null`.
-pub(super) fn check_keys(
-    message: &MessageDescriptor,
-    stated: &HashMap<String, bool>,
-) -> Result<(), String> {
+/// Checks the keys of one JSON object.
+pub(super) fn check_keys(message: &MessageDescriptor, stated: &Stated) -> Result<(), String> {
     for (field, rule, effect) in rules_of(message) {
         let is_missing: bool = match (rule, stated.get(field)) {
-            (Rule::OrFlag(_), _) | (_, Some(true)) | (Rule::NotNull, None) => false,
+            (Rule::OrFlag(_) | Rule::ExplicitIf(_), _)
+            | (_, Some(true))
+            | (Rule::NotNull, None) => false,
             (Rule::Explicit | Rule::NotNull, _) => true,
         };
         if is_missing {
-            return Err(format!(
-                "{field}: found no value, and the default would {effect}; give a value"
-            ));
+            return Err(missing(field, effect));
         }
     }
     Ok(())
 }
 
-/// Checks that a request states each absence that matters.
-pub(super) fn check_flags(request: &DynamicMessage) -> Result<(), String> {
+/// Checks the rules that depend on a flag's value.
+pub(super) fn check_flags(request: &DynamicMessage, stated: &Stated) -> Result<(), String> {
+    let is_set = |field: &str| request.has_field_by_name(field);
     for (field, rule, effect) in rules_of(&request.descriptor()) {
-        if let Rule::OrFlag(flag) = rule
-            && !request.has_field_by_name(field)
-            && !request.has_field_by_name(flag)
-        {
-            return Err(format!(
-                "{field}: found no value, and the default would {effect}; give a value, or send \"{flag}\": true to do that"
-            ));
+        match rule {
+            Rule::OrFlag(flag) if !is_set(field) && !is_set(flag) => {
+                let missing: String = missing(field, effect);
+                return Err(format!("{missing}, or send \"{flag}\": true to do that"));
+            }
+            Rule::ExplicitIf(flag) if is_set(flag) && stated.get(field) != Some(&true) => {
+                return Err(missing(field, effect));
+            }
+            _ => {}
         }
     }
     Ok(())
+}
+
+fn missing(field: &str, effect: &str) -> String {
+    format!("{field}: found no value, and the default would {effect}; give a value")
 }
