@@ -751,7 +751,9 @@ type SetWarmUpRequest struct {
 	RequestId []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	Ring      string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
 	// Absent = incoming replicas start empty.
-	WarmUp        *WarmUp `protobuf:"bytes,3,opt,name=warm_up,json=warmUp,proto3" json:"warm_up,omitempty"`
+	WarmUp *WarmUp `protobuf:"bytes,3,opt,name=warm_up,json=warmUp,proto3" json:"warm_up,omitempty"`
+	// States that `warm_up` is absent on purpose. Required then in JSON.
+	Off           bool `protobuf:"varint,4,opt,name=off,proto3" json:"off,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -807,14 +809,21 @@ func (x *SetWarmUpRequest) GetWarmUp() *WarmUp {
 	return nil
 }
 
+func (x *SetWarmUpRequest) GetOff() bool {
+	if x != nil {
+		return x.Off
+	}
+	return false
+}
+
 type FoundRingRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	RequestId []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	Ring      string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
 	// The initial members. Empty = every node whose join was requested before the bootstrap.
 	Nodes []string `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	// Accept fewer nodes than rf, or too few zones to spread the replicas. Also accept, for the queued joins
-	// of other nodes, that their stores delete keys that the ring did not write.
+	// Accept fewer nodes than rf, or too few zones to spread the replicas. Also accept, for several initial
+	// members and for queued joins, that their stores delete keys that the ring did not write.
 	Accept bool `protobuf:"varint,4,opt,name=accept,proto3" json:"accept,omitempty"`
 	// External rings: import this assignment instead of computing one. Its nodes are initial members too. Without
 	// a map, nodes or requested joins, every declared node is one.
@@ -1005,8 +1014,8 @@ type DrainNodeRequest struct {
 	// The node asks for this itself, because its process is stopping. From feature level 4, it then joins again
 	// after a restart, and on an exclusive ring its drain goes before other changes.
 	OnExit bool `protobuf:"varint,6,opt,name=on_exit,json=onExit,proto3" json:"on_exit,omitempty"`
-	// Cache rings: drop the keys whose format their new server cannot read. Without this, from feature level 5,
-	// the first such key aborts the change. `accept` also has this effect in every other request for a change.
+	// Cache rings: drop or evict the keys that cannot be copied, as to a full server. Without this, the change
+	// is refused or aborted. `accept` also has this effect in every other request for a change.
 	Accept        bool `protobuf:"varint,7,opt,name=accept,proto3" json:"accept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1636,7 +1645,7 @@ type ConvertRequest struct {
 	Seed *uint64 `protobuf:"varint,8,opt,name=seed,proto3,oneof" json:"seed,omitempty"`
 	// Double the slots or change the layout even if a node seems to lack the disk space for the moves.
 	IgnoreSpace bool `protobuf:"varint,9,opt,name=ignore_space,json=ignoreSpace,proto3" json:"ignore_space,omitempty"`
-	// As in DrainNodeRequest.
+	// As in DrainNodeRequest. A cache's new hash needs it, because that deletes every entry.
 	Accept        bool `protobuf:"varint,10,opt,name=accept,proto3" json:"accept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2595,7 +2604,9 @@ type AutoRemoveRequest struct {
 	RequestId []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	Ring      string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
 	// How long a member may be down before it is removed. Absent = never remove it.
-	AfterMs       *uint64 `protobuf:"varint,3,opt,name=after_ms,json=afterMs,proto3,oneof" json:"after_ms,omitempty"`
+	AfterMs *uint64 `protobuf:"varint,3,opt,name=after_ms,json=afterMs,proto3,oneof" json:"after_ms,omitempty"`
+	// States that `after_ms` is absent on purpose. Required then in JSON.
+	Never         bool `protobuf:"varint,4,opt,name=never,proto3" json:"never,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2649,6 +2660,13 @@ func (x *AutoRemoveRequest) GetAfterMs() uint64 {
 		return *x.AfterMs
 	}
 	return 0
+}
+
+func (x *AutoRemoveRequest) GetNever() bool {
+	if x != nil {
+		return x.Never
+	}
+	return false
 }
 
 type SetSelfServiceRequest struct {
@@ -2831,7 +2849,9 @@ type DiscardRetainedRequest struct {
 	RequestId []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	Ring      string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
 	// The node whose retained replicas to discard. Empty = all nodes.
-	Node          string `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
+	Node string `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
+	// States that `node` is empty on purpose. Required then in JSON.
+	All           bool `protobuf:"varint,4,opt,name=all,proto3" json:"all,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2887,12 +2907,21 @@ func (x *DiscardRetainedRequest) GetNode() string {
 	return ""
 }
 
+func (x *DiscardRetainedRequest) GetAll() bool {
+	if x != nil {
+		return x.All
+	}
+	return false
+}
+
 type BrakeRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	RequestId []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	Ring      string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
 	// The reason for the pause or deletion hold, for display. Absent = release it.
-	Reason        *string `protobuf:"bytes,3,opt,name=reason,proto3,oneof" json:"reason,omitempty"`
+	Reason *string `protobuf:"bytes,3,opt,name=reason,proto3,oneof" json:"reason,omitempty"`
+	// States that `reason` is absent on purpose. Required then in JSON.
+	Release       bool `protobuf:"varint,4,opt,name=release,proto3" json:"release,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2946,6 +2975,13 @@ func (x *BrakeRequest) GetReason() string {
 		return *x.Reason
 	}
 	return ""
+}
+
+func (x *BrakeRequest) GetRelease() bool {
+	if x != nil {
+		return x.Release
+	}
+	return false
 }
 
 // The response to a successful mutation. A rejection is a gRPC error.
@@ -5764,12 +5800,13 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\a_tokens\"Q\n" +
 	"\x06WarmUp\x12\x19\n" +
 	"\blimit_ms\x18\x01 \x01(\x04R\alimitMs\x12,\n" +
-	"\x12hit_ratio_permille\x18\x02 \x01(\rR\x10hitRatioPermille\"r\n" +
+	"\x12hit_ratio_permille\x18\x02 \x01(\rR\x10hitRatioPermille\"\x84\x01\n" +
 	"\x10SetWarmUpRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12+\n" +
-	"\awarm_up\x18\x03 \x01(\v2\x12.annulus.v1.WarmUpR\x06warmUp\"\x9a\x01\n" +
+	"\awarm_up\x18\x03 \x01(\v2\x12.annulus.v1.WarmUpR\x06warmUp\x12\x10\n" +
+	"\x03off\x18\x04 \x01(\bR\x03off\"\x9a\x01\n" +
 	"\x10FoundRingRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -5965,12 +6002,13 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\rSettleRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
-	"\x04ring\x18\x02 \x01(\tR\x04ring\"s\n" +
+	"\x04ring\x18\x02 \x01(\tR\x04ring\"\x89\x01\n" +
 	"\x11AutoRemoveRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x1e\n" +
-	"\bafter_ms\x18\x03 \x01(\x04H\x00R\aafterMs\x88\x01\x01B\v\n" +
+	"\bafter_ms\x18\x03 \x01(\x04H\x00R\aafterMs\x88\x01\x01\x12\x14\n" +
+	"\x05never\x18\x04 \x01(\bR\x05neverB\v\n" +
 	"\t_after_ms\"d\n" +
 	"\x15SetSelfServiceRequest\x12\x1d\n" +
 	"\n" +
@@ -5983,17 +6021,19 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\aremoved\x18\x03 \x01(\bR\aremoved\x12\x13\n" +
 	"\x05at_ms\x18\x04 \x01(\x04R\x04atMs\"'\n" +
 	"\x11GetBalanceRequest\x12\x12\n" +
-	"\x04ring\x18\x01 \x01(\tR\x04ring\"_\n" +
+	"\x04ring\x18\x01 \x01(\tR\x04ring\"q\n" +
 	"\x16DiscardRetainedRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x12\n" +
-	"\x04node\x18\x03 \x01(\tR\x04node\"i\n" +
+	"\x04node\x18\x03 \x01(\tR\x04node\x12\x10\n" +
+	"\x03all\x18\x04 \x01(\bR\x03all\"\x83\x01\n" +
 	"\fBrakeRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x1b\n" +
-	"\x06reason\x18\x03 \x01(\tH\x00R\x06reason\x88\x01\x01B\t\n" +
+	"\x06reason\x18\x03 \x01(\tH\x00R\x06reason\x88\x01\x01\x12\x18\n" +
+	"\arelease\x18\x04 \x01(\bR\areleaseB\t\n" +
 	"\a_reason\"\x93\x01\n" +
 	"\x10MutationResponse\x12\x1b\n" +
 	"\tchange_id\x18\x01 \x01(\x04R\bchangeId\x12\x14\n" +

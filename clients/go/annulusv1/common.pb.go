@@ -607,9 +607,13 @@ type MemberSection struct {
 	// Jump rings: the member's bucket, from 0. A joining node has none yet.
 	Bucket *uint32 `protobuf:"varint,10,opt,name=bucket,proto3,oneof" json:"bucket,omitempty"`
 	// HOST:PORT at which applications reach the member's service. Empty = none.
-	Service       string `protobuf:"bytes,11,opt,name=service,proto3" json:"service,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Service string `protobuf:"bytes,11,opt,name=service,proto3" json:"service,omitempty"`
+	// External rings, from feature level 8: the token of the fence that last switched slots to this member. A store
+	// that has no record of that move was restored from before it. Zero = none since the bootstrap or recovery.
+	ReceivedGeneration uint64 `protobuf:"varint,12,opt,name=received_generation,json=receivedGeneration,proto3" json:"received_generation,omitempty"`
+	ReceivedCounter    uint64 `protobuf:"varint,13,opt,name=received_counter,json=receivedCounter,proto3" json:"received_counter,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *MemberSection) Reset() {
@@ -717,6 +721,20 @@ func (x *MemberSection) GetService() string {
 		return x.Service
 	}
 	return ""
+}
+
+func (x *MemberSection) GetReceivedGeneration() uint64 {
+	if x != nil {
+		return x.ReceivedGeneration
+	}
+	return 0
+}
+
+func (x *MemberSection) GetReceivedCounter() uint64 {
+	if x != nil {
+		return x.ReceivedCounter
+	}
+	return 0
 }
 
 // Up to 1,024 consecutive slots.
@@ -1125,7 +1143,7 @@ const file_annulus_v1_common_proto_rawDesc = "" +
 	"\x11ReplicationHeader\x12\x0e\n" +
 	"\x02rf\x18\x01 \x01(\rR\x02rf\x12\f\n" +
 	"\x01w\x18\x02 \x01(\rR\x01w\x12\f\n" +
-	"\x01r\x18\x03 \x01(\rR\x01r\"\xf1\x02\n" +
+	"\x01r\x18\x03 \x01(\rR\x01r\"\xcd\x03\n" +
 	"\rMemberSection\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x16\n" +
@@ -1138,7 +1156,9 @@ const file_annulus_v1_common_proto_rawDesc = "" +
 	"\x06tokens\x18\t \x03(\x04R\x06tokens\x12\x1b\n" +
 	"\x06bucket\x18\n" +
 	" \x01(\rH\x00R\x06bucket\x88\x01\x01\x12\x18\n" +
-	"\aservice\x18\v \x01(\tR\aserviceB\t\n" +
+	"\aservice\x18\v \x01(\tR\aservice\x12/\n" +
+	"\x13received_generation\x18\f \x01(\x04R\x12receivedGeneration\x12)\n" +
+	"\x10received_counter\x18\r \x01(\x04R\x0freceivedCounterB\t\n" +
 	"\a_bucket\"g\n" +
 	"\vSlotSection\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\rR\x05first\x12\x14\n" +

@@ -1618,7 +1618,7 @@ type SetOwnerRequest struct {
 	// any slot may have been recorded or confirmed since. Read the epoch again then, and after that the store.
 	ExpectedTerm uint64 `protobuf:"varint,6,opt,name=expected_term,json=expectedTerm,proto3" json:"expected_term,omitempty"`
 	// The ring's generation, read together with that epoch. Fails with StaleTerm if the ring has been recovered or created
-	// again since, which can reuse an epoch. 0 = not checked. Version 0.4.0 ignores this field.
+	// again since, which can reuse an epoch. 0 = generation 1, so it is required once that has happened.
 	ExpectedGeneration uint64 `protobuf:"varint,7,opt,name=expected_generation,json=expectedGeneration,proto3" json:"expected_generation,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
