@@ -81,12 +81,16 @@ pub struct Options {
 pub async fn run(global: &Global, args: &CheckArgs) -> Result {
     let report = examine(global, &global.admin()?, args.ring.as_ref(), &args.options).await?;
     render::print(global.output, &report)?;
+    exit_status(&report, args.strict)
+}
+
+fn exit_status(report: &Report, is_strict: bool) -> Result {
     let problem = match report.status {
         Status::Critical => "the cluster has critical findings",
         _ if report.is_incomplete() => {
             "a check is incomplete, so it may have missed a critical problem"
         }
-        Status::Warning if args.strict => "the cluster has warnings",
+        Status::Warning if is_strict => "the cluster has warnings",
         _ => return Ok(()),
     };
     Err(Failure::failed(problem, "apply the remedies in the report"))

@@ -545,3 +545,12 @@ async fn nodes_without_usable_replicas_are_neither_restarted_nor_awaited() {
         );
     }
 }
+
+#[test]
+fn an_incomplete_check_fails_without_strict_but_another_warning_does_not() {
+    let mut check = Check::new("test", "");
+    check.warn("node_down", None, "", "");
+    assert!(super::exit_status(&Report::new([check.clone()]), false).is_ok());
+    check.incomplete(None, "no response");
+    assert!(super::exit_status(&Report::new([check]), false).is_err());
+}
