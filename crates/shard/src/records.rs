@@ -82,7 +82,7 @@ impl Records {
                 key,
                 format!(
                     "a row is stored under slot {slot}, but its key belongs to slot {own}; store each row under \
-                     the slot that `annulus lookup` gives for its key"
+                     the slot that `annulus lookup RING KEY` gives for its key"
                 ),
             )),
         }
