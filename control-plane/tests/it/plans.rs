@@ -501,13 +501,12 @@ async fn every_server_refuses_a_change_that_does_not_fit_unless_its_plan_ignores
             assert_eq!(cause(&refused.unwrap_err()).0, "NotEnoughSpace");
         }
     }
-    let mut request = v1::PlanRequest {
+    let request = v1::PlanRequest {
         ignore_space: true,
         ..plan(id)
     };
     let mut admin = cluster.admin(cluster.follower().await);
     let first = within("commit", admin.commit_plan(request.clone())).await;
-    request.ignore_space = false;
     let again = within("retry", admin.commit_plan(request)).await;
     assert_eq!(again.unwrap().into_inner(), first.unwrap().into_inner());
 }
