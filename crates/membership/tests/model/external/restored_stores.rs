@@ -2,7 +2,7 @@
 
 use annulus_membership::{
     Command, Rejection, Spans,
-    external::{ExternalCommand, Task},
+    external::{ExternalCommand, Task, Token},
     recovery::external::{Survey, rebuild},
 };
 use annulus_ring::{FeatureLevel, Generation, NodeId, Slot};
@@ -50,6 +50,18 @@ fn slots_of(world: &World, node: &NodeId) -> Spans {
     slots
 }
 
+/// All attempts at a generation's first activations tell the stores the same. They precede its first fence.
+fn earliest_equal(world: &World, activation: Token) -> Token {
+    let start = Token {
+        counter: 0,
+        ..activation
+    };
+    let mut claims = world.claims.iter();
+    let has_fence =
+        claims.any(|(claim, task)| *task == Task::Fence && (start..activation).contains(claim));
+    if has_fence { activation } else { start }
+}
+
 /// The backups of an episode's stores. They have their own random numbers, and change nothing in the episode.
 pub struct StoreBackups {
     random: Rng,
@@ -90,7 +102,9 @@ impl StoreBackups {
                 None => current(node.as_str()),
             });
             let replicas = world.nodes.replicas(slot).iter();
-            let is_behind = surviving.max() < replicas.map(|node| current(node)).min();
+            let needed = replicas.map(|node| current(node)).min().flatten();
+            let is_behind =
+                surviving.max().flatten() < needed.map(|last| earliest_equal(world, last));
             let mut moves = world.ring().external.moves.values();
             let is_pending = moves
                 .any(|pending| pending.task == Task::Activate && pending.overlaps(&[Slot(slot)]));
