@@ -149,6 +149,7 @@ pub(super) async fn run_stream(
                 level,
                 unconfirmed: VecDeque::new(),
                 confirmed_seq: 0,
+                was_aborted: false,
             };
             session.run(inbound, out, snapshots).await
         }

@@ -60,6 +60,8 @@ pub(super) struct Session {
     /// The sequence numbers and arrival times of heartbeats that await a leadership confirmation.
     pub(super) unconfirmed: VecDeque<(u64, Instant)>,
     pub(super) confirmed_seq: u64,
+    /// Whether the node's join had been aborted by its last heartbeat.
+    pub(super) was_aborted: bool,
 }
 
 /// Most unconfirmed heartbeats to remember. The oldest is dropped first.
@@ -241,6 +243,12 @@ impl Session {
         let now_ms = self.context.clock.now_ms();
         let is_current = match message.message {
             Some(from_agent::Message::Renew(renew)) => {
+                // An agent that adopts the end of its join reconnects by itself, to register again. One that has
+                // skipped every epoch of the join sees no change, and is still here a heartbeat later.
+                let is_aborted: bool = self.is_aborted();
+                if std::mem::replace(&mut self.was_aborted, is_aborted) && is_aborted {
+                    return Some(End::Leader);
+                }
                 self.ack_pending = Some(renew.seq);
                 self.unsent_tasks
                     .extend(self.stream.exchange_tasks(renew.task_results));
@@ -353,6 +361,17 @@ impl Session {
         self.context.read_state(|state| {
             let known = state.rings.get(ring);
             known.is_some_and(|known| known.is_force_removed(node))
+        })
+    }
+
+    fn is_aborted(&self) -> bool {
+        self.context.read_state(|state| {
+            let entry = self
+                .ring(state)
+                .and_then(|ring| ring.roster.get(&self.hello.node_id));
+            entry.is_some_and(|entry| {
+                entry.registered.is_none() && entry.births.last().is_some_and(|birth| birth.aborted)
+            })
         })
     }
 
