@@ -90,21 +90,29 @@ class MemberScanTest(GatewayCase):
         for scan in stayed:
             self.assertEqual(scan.finish(in_transaction, client.call), sorted(MEMBERS))
 
-    def test_scan_starts_again_on_a_replica_and_on_a_restarted_server(self) -> None:
+    def test_scan_starts_again_on_a_replica(self) -> None:
         fleet = self.start_fleet(rf=2)
         fleet.bootstrap(fleet.add(REDIS, 2), {})
         client = self.connect(self.gateway())
-        early, late = (self.open_scans(client, "n1", name) for name in "ab")
+        scans = self.open_scans(client, "n1")
         # Without a leader, no epoch tells of the failure.
         with frozen(fleet.voters[1]):
             fleet.redis_process("n1").kill()
             fleet.redis_process("n1").wait()
-            for scan in early:
+            for scan in scans:
                 self.assertEqual(set(scan.finish(client.call)), MEMBERS)
+
+    def test_scan_starts_again_on_a_restarted_server(self) -> None:
+        fleet = self.start_fleet()
+        fleet.bootstrap(fleet.add(REDIS, 2), {})
+        client = self.connect(self.gateway())
+        scans, key = self.open_scans(client, "n1"), self.key_on("n1")
+        with frozen(fleet.voters[1]):
+            fleet.redis_process("n1").kill()
+            fleet.redis_process("n1").wait()
             fleet.restart_redis("n1")
-            key = self.key_on("n1")
             wait_until("writes", lambda: client.call("SET", key, 1) == "OK")
-            for scan in late:
+            for scan in scans:
                 scan.fill(client)
                 self.assertEqual(set(scan.finish(client.call)), MEMBERS)
 
