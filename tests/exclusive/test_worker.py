@@ -8,6 +8,7 @@ import sys
 import threading
 import unittest
 
+import pytest
 from harness.exclusive_ring import RING, Ring
 from harness.paths import ROOT
 from harness.processes import Processes, wait_until
@@ -26,6 +27,7 @@ def count(table: str) -> int:
 
 
 class WorkerTest(unittest.TestCase):
+    @pytest.mark.long
     def test_each_row_is_processed_once(self) -> None:
         processes, source = (
             self.enterContext(Processes("work")),

@@ -10,6 +10,7 @@ import tempfile
 from pathlib import Path
 from typing import ClassVar
 
+import pytest
 from annulus import Table
 from caller import Shards
 from harness.external_ring import EXAMPLE, PROGRAMS, RING, RingCase
@@ -98,6 +99,7 @@ class ClientsTest(RingCase):
         self.send(key)
         self.assertEqual([it[2:] for it in self.receive()], [["0", "db4", "Ada"]] * 6)
 
+    @pytest.mark.long
     def test_decoders_follow_a_join_by_hand_with_three_replicas(self) -> None:
         self.start_servers()
         self.annulus(f"ring create {RING} --external --rf 3 --slot-bits 4")

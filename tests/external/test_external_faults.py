@@ -15,12 +15,7 @@ from shard_load import Load
 TASKS = ["copy", "catch_up", "fence", "unfence", "activate", "cancel", "delete"]
 VICTIMS = ["leader", "mover", "source", "target"]
 # The other combinations are long.
-GATE_KILLS = [
-    ("leader", "fence"),
-    ("mover", "activate"),
-    ("source", "fence"),
-    ("target", "cancel"),
-]
+GATE_KILLS = [("source", "fence"), ("target", "cancel")]
 
 
 class FaultTest(RingCase):

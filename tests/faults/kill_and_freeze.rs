@@ -11,7 +11,7 @@ use crate::setup::{self, hold_fault_for, owned};
 const FROZEN: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(150));
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root; also in long(soak)"]
+#[ignore = "long(soak): needs root"]
 async fn smoke_killing_a_node_and_the_leader_together_loses_no_write() {
     let mut fixture = setup::start().await;
     for round in 0..scale_for_soak(2, 20) {

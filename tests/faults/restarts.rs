@@ -14,7 +14,7 @@ const PACED: &str = "[limits]\nepoch_interval_ms = 1000\n";
 const COPY_RATE: u64 = 2_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "long(kv): needs root"]
 async fn smoke_a_transition_finishes_although_the_leader_is_killed_at_each_step() {
     let mut fixture = setup::start_with(PACED, RingPlan::small(RING)).await;
     fixture.add_spare(SPARE, "z2", None).await;

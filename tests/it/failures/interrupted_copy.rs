@@ -167,7 +167,7 @@ async fn a_join_finishes_from_another_replica_when_its_copy_source_dies() {
 /// The joining node restarts with its disk intact and resumes the copy. The leader dies at the same time, so
 /// the node's last report and directive are lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
+#[ignore = "long(kv)"]
 async fn a_join_resumes_after_the_joining_node_and_the_leader_restart() {
     let mut fixture = start(&[("n1", "z1"), ("n2", "z2"), ("n3", "z3")], THROTTLE).await;
     let join = start_join_and_copy_some(&fixture).await;

@@ -377,7 +377,7 @@ async fn killing_any_participant_at_any_transition_step_loses_no_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow; also in long(soak)"]
+#[ignore = "long(soak)"]
 async fn freezing_any_participant_at_any_transition_step_loses_no_write() {
     let mut injector = FaultInjector::start().await;
     if is_soak_run() {
