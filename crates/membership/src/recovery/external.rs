@@ -17,12 +17,15 @@ pub use self::survey::{Record, SlotState, Survey};
 use super::cannot_adopt;
 use crate::{
     decide::recovery as commit,
-    model::{Rejection, RingCommand, RingState, Spans, State},
+    model::{Rejection, RingCommand, RingState, Spans, State, external::Token},
     rules::preflight::checked_reason,
 };
 
 /// Precedes [`Rebuilt::lost`] in the notes of a response, where the CLI reads it.
 pub const LOST_SLOTS_LABEL: &str = "lost slots: ";
+
+/// How far the clocks of two servers may differ before a recovery distrusts the current one.
+const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
 /// What ending the recovery would do.
 #[derive(Clone, Debug)]
@@ -58,6 +61,7 @@ pub fn rebuild(
     let token = known
         .survey_token()
         .ok_or(Rejection::NotRecovering { ring })?;
+    check_clock(state, known, token)?;
     let surveys = Surveys::check(known, token, surveys, absent)?;
     settings::check(&surveys)?;
     let placed = slots::place(&surveys)?;
@@ -71,6 +75,22 @@ pub fn rebuild(
         absent: absent.first().cloned(),
         ring,
     })
+}
+
+/// The survey's generation comes from the clock, and must exceed those that the servers have forgotten. A restore has
+/// checked the clock already, but servers that started on old disks have not.
+fn check_clock(state: &State, known: &RingState, token: Token) -> Result<(), Rejection> {
+    let published_ms = known.published_at_ms;
+    let behind_ms = published_ms.saturating_sub(token.generation.0);
+    if behind_ms <= CLOCK_TOLERANCE_MS || known.generation < state.generation_floor {
+        return Ok(());
+    }
+    Err(cannot_adopt(format!(
+        "the recovery began on a clock that was {} s behind the ring's last epoch, so stores could take its tasks \
+         for outdated ones; correct the leader's clock, and begin the recovery again with the current Unix time in \
+         ms as its generation, or with generation {published_ms} if the earlier clock was the wrong one",
+        behind_ms / 1_000
+    )))
 }
 
 impl Rebuilt {

@@ -26,7 +26,7 @@ pub use self::{
     event::ExternalEvent,
     move_table::MoveTable,
 };
-use crate::model::{ChangeId, RequestId};
+use crate::model::{ChangeId, RequestId, Spans};
 
 /// The most slots in one move.
 pub const MAX_MOVE_SLOTS: usize = 64;
@@ -99,6 +99,10 @@ pub struct External {
     /// Empty until one is recorded. A recovery uses it to recognize stores that have gone back in time.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub activations: Vec<u64>,
+    /// The activations that the last recovery found on the replicas that it kept, each with its slots. They stand in
+    /// for [`Self::activations`] until those replicas have had their first activations.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub surveyed: Vec<(Token, Spans)>,
 }
 
 /// An owner that lost a slot in an election. Its own records may still say that it owns the slot.

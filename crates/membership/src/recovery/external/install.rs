@@ -13,7 +13,7 @@ use crate::{
     model::{
         Birth, ChangePhase, DEFAULT_WEIGHT, Members, Pins, Registered, Registration, Rejection,
         RingState, Spans, State,
-        external::{External, MAX_MOVE_SLOTS, Move, MoveId, Origin, Task},
+        external::{External, MAX_MOVE_SLOTS, Move, MoveId, Origin, Task, Token},
     },
     recovery::assess::{WIDE_MARGIN, advance_counters, continue_from},
     rules::fold::new_members,
@@ -35,6 +35,9 @@ pub(super) fn ring(
     ring.generation = generation;
     continue_from(&mut ring, (known.generation, known.epoch));
     drop_work(&mut ring);
+    if state.rules().records_activations {
+        ring.external.surveyed = surveyed_activations(surveys, placed);
+    }
     register(&mut ring, surveys)?;
 
     let leftovers = leftovers(surveys, placed);
@@ -91,6 +94,27 @@ fn drop_work(ring: &mut RingState) {
         deposed: std::mem::take(&mut ring.external.deposed),
         ..External::default()
     };
+}
+
+/// Groups the slots by the oldest activation of their current replicas.
+fn surveyed_activations(surveys: &Surveys<'_>, placed: &[Placed<'_>]) -> Vec<(Token, Spans)> {
+    let mut groups = BTreeMap::<Token, Vec<Slot>>::new();
+    for Placed { slot, set, .. } in placed {
+        let records = &surveys.by_slot[slot.index()];
+        let oldest = set
+            .iter()
+            .filter_map(|node| records.get(node))
+            .filter(|record| record.state >= SlotState::Fenced)
+            .filter_map(|record| record.activation)
+            .min();
+        if let Some(token) = oldest {
+            groups.entry(token).or_default().push(*slot);
+        }
+    }
+    groups
+        .into_iter()
+        .map(|(token, slots)| (token, Spans::of(slots)))
+        .collect()
 }
 
 /// Declares the surveyed nodes. Forgets the absent ones, and those whose address has passed to another node.

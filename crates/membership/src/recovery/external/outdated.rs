@@ -1,7 +1,7 @@
 //! Recognizes records that are older than what the servers have seen. A store that was restored from a backup knows
 //! nothing of later moves, so its records can look complete.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use annulus_ring::{Handle, List, NodeId, Slot};
 
@@ -14,8 +14,8 @@ use crate::model::{
 /// The activations that the servers have not seen finish.
 #[derive(Default)]
 pub(super) struct Pending<'a> {
-    /// The slots of which a replica awaits its first activation.
-    first: BTreeSet<Slot>,
+    /// The slots of which a replica awaits its first activation, each with the activation that the last recovery found.
+    first: BTreeMap<Slot, Option<Token>>,
     /// The slots that have switched, with their old replica sets.
     switched: BTreeMap<Slot, &'a List>,
 }
@@ -26,9 +26,16 @@ impl<'a> Pending<'a> {
         for slot_move in ring.external.moves.values() {
             let slots = slot_move.slots.iter().copied();
             if slot_move.is_first_activation() {
-                pending.first.extend(slots);
+                pending.first.extend(slots.map(|slot| (slot, None)));
             } else if slot_move.task == Task::Activate {
                 pending.switched.extend(slots.zip(&slot_move.other_sets));
+            }
+        }
+        for (token, slots) in &ring.external.surveyed {
+            for slot in slots.slots() {
+                if let Some(found) = pending.first.get_mut(&slot) {
+                    *found = Some(*token);
+                }
             }
         }
         pending
@@ -56,9 +63,12 @@ impl Surveys<'_> {
     /// The lowest token that an up-to-date replica can have as its activation. The first activations differ between
     /// the replicas, so only their generation counts.
     fn last_activation(&self, slot: Slot) -> Option<Token> {
+        if let Some(surveyed) = self.pending.first.get(&slot) {
+            return *surveyed;
+        }
         let known = self.known;
         let counter = known.external.activations.get(slot.index());
-        (known.founded && !self.pending.first.contains(&slot)).then(|| Token {
+        known.founded.then(|| Token {
             generation: known.generation,
             counter: counter.copied().unwrap_or(0),
         })

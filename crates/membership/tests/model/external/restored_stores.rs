@@ -180,6 +180,43 @@ fn slots_that_left_and_returned_are_lost_with_a_backup_from_before() {
 }
 
 #[test]
+fn slots_that_left_and_returned_are_lost_while_first_activations_are_pending() {
+    let mut world = World::serving(1, 1);
+    let backup = back_up(&world);
+    let (joiner, _) = world.join_new();
+    world.settle();
+    let moved = slots_of(&world, &joiner);
+    world.change(drain(&joiner)).unwrap();
+    world.settle();
+    let (mut world, surveys) = surveyed(&world);
+    world.adopt(&surveys);
+    assert!(!world.is_activated());
+    assert!(lost(&world, &[], &[]).unwrap().is_empty());
+    assert_eq!(
+        lost(&world, &backup, &[joiner]).unwrap(),
+        moved,
+        "NO-LOST-WRITE"
+    );
+}
+
+#[test]
+fn a_recovery_that_began_on_a_slow_clock_needs_a_generation() {
+    let mut world = World::serving(1, 1);
+    let published_ms = world.now_ms + 3_600_000;
+    let ring = world.ring.clone();
+    world.prepare(|state| state.rings.get_mut(&ring).unwrap().published_at_ms = published_ms);
+    let refusal = lost(&world, &[], &[]).expect_err("FENCING-TOKEN");
+    let hint = format!("generation {published_ms}");
+    assert!(refusal.to_string().contains(&hint), "{refusal}");
+
+    let (reason, generation) = ("test".to_owned(), Generation(published_ms));
+    world
+        .external(ExternalCommand::Recover { reason, generation })
+        .unwrap();
+    assert!(lost(&world, &[], &[]).unwrap().is_empty());
+}
+
+#[test]
 fn a_backup_from_before_the_last_recovery_is_outdated() {
     let (mut world, backup) = surveyed(&World::serving(1, 2));
     world.adopt(&backup);
