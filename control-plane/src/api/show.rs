@@ -1,10 +1,13 @@
 //! Builds status responses for operators from the replicated state and the leader's in-memory state.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use annulus_membership::{
     Change, ChangePhase, ChangeRecord, Feature, Mode, NodeReport, PinKind, Reports, RingState,
-    Spans, TransitionState, condition, external::Task, fold,
+    Spans, TransitionState, condition, external::Task, fold, restart,
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{Availability, Epoch, Member, NodeId, RingName, Slot, Step, place::Shortfall};
@@ -34,8 +37,7 @@ pub(crate) fn ring(
     let shortfall = shortfall(view);
     let replication = ring.config.replication;
     let affected = AffectedSlots::of(view, now_ms, wall_ms);
-    let found = reports
-        .map(|reports| condition::conditions_with(state, ring, &view.totals, reports, now_ms));
+    let found = reports.map(|reports| ring_conditions(view, reports, now_ms));
     // The deletion of old copies blocks no change, so its problems are only warnings.
     let (cleanup, blockers): (Vec<_>, Vec<_>) =
         found.iter().flatten().cloned().partition(|condition| {
@@ -218,6 +220,25 @@ pub(crate) fn ring(
         );
     }
     status
+}
+
+/// A ring's conditions. Those about a maintenance agree with `ok-to-restart`, which costs O(slots x rf).
+fn ring_conditions(view: &RingView, reports: &Reports, now_ms: u64) -> Vec<condition::Condition> {
+    let ring = view.ring();
+    let mut found = condition::conditions_with(&view.state, ring, &view.totals, reports, now_ms);
+    let idle: BTreeSet<NodeId> = found
+        .iter()
+        .filter(|found| found.code() == condition::Code::NodeMaintenance && found.slot_count == 0)
+        .filter_map(|found| found.node.clone())
+        .collect();
+    if !idle.is_empty()
+        && let Ok(answer) = restart::assess(ring, reports, &idle, now_ms)
+    {
+        for condition in &mut found {
+            condition.apply_restart_check(&answer);
+        }
+    }
+    found
 }
 
 /// The slots that lack replicas or zones. A ring that is not bootstrapped has no replica sets, and so has none.

@@ -80,6 +80,8 @@ pub(super) enum Detail {
     NodeMaintenance {
         left_ms: u64,
         by_node: bool,
+        /// Whether a restart check has allowed the node to stop.
+        can_stop: bool,
     },
     DrainedNodeDown,
     RingRecovery {

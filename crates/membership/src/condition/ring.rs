@@ -5,11 +5,22 @@ use crate::{
     health::Purpose,
     model::State,
     reconcile::{conversion, repartition, steps::auto_remove, window},
-    rules::{chain, removal},
+    rules::{chain, removal, restart::Restart},
 };
 
 /// How many running batches a status names.
 const LISTED_BATCHES: usize = 3;
+
+impl Condition {
+    /// Lets a condition about a maintenance say that its node can be stopped, if the restart check `answer` allows that.
+    pub fn apply_restart_check(&mut self, answer: &Restart) {
+        if let (Some(node), Detail::NodeMaintenance { can_stop, .. }) =
+            (&self.node, &mut self.detail)
+        {
+            *can_stop = answer.batches.iter().any(|batch| batch.contains(node));
+        }
+    }
+}
 
 impl Observed<'_> {
     pub(super) fn operations(self, state: &State, found: &mut Vec<Condition>) {
@@ -54,8 +65,13 @@ impl Observed<'_> {
             let left_ms = maintenance.until_ms.saturating_sub(state.ring_time_ms);
             let (handle, by_node) = (ring.handle(node), maintenance.by_node);
             let owned = handle.map(|handle| self.totals.served(ring, handle));
+            let detail = Detail::NodeMaintenance {
+                left_ms,
+                by_node,
+                can_stop: false,
+            };
             found.push(
-                Condition::at(node, Detail::NodeMaintenance { left_ms, by_node })
+                Condition::at(node, detail)
                     .with_spans(owned.unwrap_or_default())
                     .with_since(Some(Since::WallMs(maintenance.since_ms))),
             );

@@ -157,6 +157,7 @@ impl Display for Condition {
             Detail::NodeMaintenance {
                 left_ms,
                 by_node: true,
+                ..
             } => write!(
                 f,
                 "{node} is restarting and owns {slots} slot(s); it is in maintenance until it has \
@@ -164,14 +165,20 @@ impl Display for Condition {
                  maintain RING {node} --end`",
                 seconds(*left_ms)
             ),
-            Detail::NodeMaintenance { left_ms, .. } => {
+            Detail::NodeMaintenance {
+                left_ms, can_stop, ..
+            } => {
                 write!(
                     f,
                     "{node} is in maintenance for another {} s: ",
                     seconds(*left_ms)
                 )?;
                 match slots {
-                    0 => f.write_str("it owns nothing and can be stopped")?,
+                    0 if *can_stop => f.write_str("it owns nothing and can be stopped")?,
+                    0 => write!(
+                        f,
+                        "it owns nothing, but do not stop it until `annulus node ok-to-restart RING {node}` succeeds"
+                    )?,
                     _ => write!(f, "it still has {slots} slot(s) to hand over")?,
                 }
                 write!(
