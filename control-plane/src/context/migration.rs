@@ -1,9 +1,12 @@
 //! The copy rate of a ring's running transition, and how long it has made no progress.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
-use annulus_membership::{BatchId, Reports, RingState, external::Task};
-use annulus_ring::{SessionId, Slot, Step};
+use annulus_membership::{
+    BatchId, Reports, RingState,
+    external::{MoveId, Task},
+};
+use annulus_ring::{SessionId, Slot, Step, TransitionId};
 
 const SAMPLE_MS: u64 = 1_000;
 const WINDOW_MS: u64 = 10_000;
@@ -16,6 +19,17 @@ pub(super) struct Migration {
     samples: VecDeque<(u64, u64)>,
     checkpoint: Option<Checkpoint>,
     progressed_ms: u64,
+    transition: Option<TransitionId>,
+    /// On an external ring, the slots of each move whose copy has ended. The state keeps no finished move.
+    copied_moves: BTreeMap<MoveId, Vec<Slot>>,
+    /// Their size at the last sample.
+    moved_bytes: u64,
+}
+
+/// The total size of `slots`, in bytes. A slot without an estimate counts as empty.
+fn total_size<'a>(slots: impl IntoIterator<Item = &'a Slot>, sizes: &[u64]) -> u64 {
+    let known = slots.into_iter().filter_map(|slot| sizes.get(slot.index()));
+    known.fold(0, |total, bytes| total.saturating_add(*bytes))
 }
 
 /// A summary of a transition's state. It changes when the transition makes progress other than by copying
@@ -33,6 +47,8 @@ struct Checkpoint {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Activity {
     pub(crate) bytes_per_second: u64,
+    /// On an external ring, the size of the slots that this leader has seen copied.
+    pub(crate) moved_bytes: u64,
     /// The time since the last progress, or since this leader's election if that is later. A soak or
     /// warm-up is not idle time.
     pub(crate) idle_ms: u64,
@@ -58,6 +74,11 @@ impl Migration {
             *self = Self::default();
             return;
         };
+        if self.transition.replace(running.id) != Some(running.id) {
+            self.copied_moves.clear();
+        }
+        let sizes = reports.movers.sizes.slot_bytes(now_ms);
+        self.count_moves(ring, sizes);
         if ring.waits_for_timer(ring_time_ms) {
             self.progressed_ms = now_ms;
         }
@@ -69,6 +90,7 @@ impl Migration {
         {
             return;
         }
+        self.moved_bytes = total_size(self.copied_moves.values().flatten(), sizes);
         let session = running.session();
         let nodes = ring.members.keys().filter_map(|node| reports.node(node));
         let completed = nodes
@@ -89,6 +111,19 @@ impl Migration {
         self.record(checkpoint, now_ms);
     }
 
+    /// Adds the moves whose copy has just ended to the rate. Movers report no copied bytes, so it uses the slots' sizes.
+    fn count_moves(&mut self, ring: &RingState, sizes: &[u64]) {
+        for (id, running) in ring.external.running() {
+            let is_copied = running.target.is_some()
+                && matches!(running.task, Task::CatchUp | Task::Fence | Task::Activate);
+            if is_copied && !self.copied_moves.contains_key(id) {
+                self.copied_moves.insert(*id, running.slots.clone());
+                let bytes = total_size(&running.slots, sizes);
+                self.copied_bytes = self.copied_bytes.saturating_add(bytes);
+            }
+        }
+    }
+
     fn record(&mut self, checkpoint: Checkpoint, now_ms: u64) {
         if self.checkpoint.replace(checkpoint) != Some(checkpoint) {
             self.progressed_ms = now_ms;
@@ -103,6 +138,7 @@ impl Migration {
         let elapsed_ms = now_ms.saturating_sub(since_ms).max(SAMPLE_MS);
         Some(Activity {
             bytes_per_second: (self.copied_bytes - before).saturating_mul(1_000) / elapsed_ms,
+            moved_bytes: self.moved_bytes,
             idle_ms: now_ms.saturating_sub(self.progressed_ms),
         })
     }

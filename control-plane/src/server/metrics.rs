@@ -247,7 +247,13 @@ impl Gauges {
             set(&self.to_copy, progress.copies.into());
             set(&self.copied, progress.copied.into());
             set(&self.verified, progress.verified.into());
-            set(&self.moved_bytes, progress.copied_bytes);
+            let now_ms = context.clock.now_ms();
+            if ring.capabilities().has_agents {
+                set(&self.moved_bytes, progress.copied_bytes);
+            } else if rings::has_sizes(&view, now_ms) {
+                let activity = context.streams.migration(name, now_ms).unwrap_or_default();
+                set(&self.moved_bytes, activity.moved_bytes);
+            }
             self.rings.add(context, &view, progress);
         }
     }

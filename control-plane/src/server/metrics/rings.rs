@@ -93,6 +93,12 @@ fn member_labels(ring: &RingName, member: &Member) -> Labels {
     labels(ring, &[("node", node), ("zone", zone)])
 }
 
+/// Whether this server leads, and movers have told it the sizes of an external ring's slots.
+pub(super) fn has_sizes(view: &RingView, now_ms: u64) -> bool {
+    view.reports()
+        .is_some_and(|reports| !reports.movers.sizes.slot_bytes(now_ms).is_empty())
+}
+
 impl RingGauges {
     pub(super) fn add(&self, context: &Context, view: &RingView, progress: Progress) {
         let (name, ring) = (&view.name, view.ring());
@@ -144,7 +150,9 @@ impl RingGauges {
         let rate = activity.bytes_per_second as f64;
         let idle_seconds = activity.idle_ms as f64 / 1e3;
         set(&self.migration_backlog_ranges, labels, backlog);
-        set(&self.migration_bytes_per_second, labels, rate);
+        if ring.capabilities().has_agents || has_sizes(view, now_ms) {
+            set(&self.migration_bytes_per_second, labels, rate);
+        }
         set(&self.migration_idle_seconds, labels, idle_seconds);
     }
 

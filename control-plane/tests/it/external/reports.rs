@@ -160,3 +160,80 @@ async fn a_copy_that_reports_new_positions_is_not_idle() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_calls_a_member_stoppable_only_while_ok_to_restart_does() {
+    let cluster = one_server().await;
+    let client = Client::at(&cluster, 1);
+    client.bootstrap(&["a", "b", "c"]).await;
+    for _ in 0..3 {
+        client.done(&client.claim().await).await;
+    }
+    let maintain = request!(MaintainRequest {
+        node: "a".into(),
+        for_ms: Some(600_000)
+    });
+    client.admin().maintain_node(maintain).await.unwrap();
+    let answers = || async {
+        let question = request!(OkToRestartRequest {
+            nodes: vec!["a".into()]
+        });
+        let answer = client.admin().ok_to_restart(question).await.unwrap();
+        let warnings = client.status().await.warnings;
+        let is_said = warnings.iter().any(|line| line.contains("can be stopped"));
+        (answer.into_inner().together, is_said)
+    };
+    until("a has handed over its slots", || async {
+        if let Some(task) = client
+            .try_claim(request!(ClaimTaskRequest {}))
+            .await
+            .unwrap()
+        {
+            let mut next = client.done(&task).await.next;
+            while let Some(task) = next {
+                next = client.done(&task).await.next;
+            }
+        }
+        (answers().await == (true, true)).then_some(())
+    })
+    .await;
+
+    let down = request!(SetAvailabilityRequest {
+        node: "b".into(),
+        down: true
+    });
+    client.admin().set_availability(down).await.unwrap();
+    assert_eq!(answers().await, (false, false));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_byte_metrics_of_a_copy_follow_the_reported_sizes_and_are_absent_without_them() {
+    let cluster = one_server().await;
+    let client = Client::at(&cluster, 1);
+    client.bootstrap(&["a"]).await;
+    client.join("b").await;
+    let copy = client.work_until("copy").await;
+    for name in ["moved_bytes", "migration_bytes_per_second"] {
+        let series = format!("annulus_{name}{{");
+        assert!(!cluster.server(1).metrics().contains(&series), "{name}");
+    }
+
+    let size = v1::StoreSize {
+        node: "a".into(),
+        epoch: 1,
+        slots: vec![0, 1, 2, 3],
+        bytes: vec![1 << 20; 4],
+        room_bytes: None,
+    };
+    let report = request!(AuditStoresRequest { sizes: vec![size] });
+    client.mover().audit_stores(report).await.unwrap();
+    assert_eq!(gauge(&cluster, "moved_bytes", ""), 0.0);
+    client.done(&copy).await;
+    let moved = until("the copy is counted", || async {
+        Some(gauge(&cluster, "moved_bytes", "")).filter(|bytes| *bytes > 0.0)
+    })
+    .await;
+    let slots = gauge(&cluster, "ranges_copied", "");
+    assert_eq!(moved, slots * f64::from(1 << 20));
+    assert!(gauge(&cluster, "migration_bytes_per_second", "") > 0.0);
+}
