@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::{sync::watch, time::Instant};
 
-use super::stop::Stop;
+use super::stop::{ABANDON_NOTICE, Stop};
 
 /// How far a request has been told to end. It only rises.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,6 +103,21 @@ impl Flights {
             .values()
             .filter_map(|one| one.time_left(stop, now))
             .min()
+    }
+
+    /// Closes and forgets those that have ignored their signal, and returns how many. They can no longer respond.
+    pub(super) fn abandon(&mut self) -> usize {
+        let before = self.running.len();
+        self.running.retain(|_, flight| {
+            let is_overdue = flight
+                .signaled
+                .is_some_and(|at| at.elapsed() >= ABANDON_NOTICE);
+            if is_overdue {
+                flight.raise(Stage::Closed);
+            }
+            !is_overdue
+        });
+        before - self.running.len()
     }
 
     /// Whether one has ignored an earlier signal, and nothing more can be done to end it.

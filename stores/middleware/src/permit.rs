@@ -92,7 +92,7 @@ impl Permit {
     }
 
     /// Resolves when the request must be closed: [`Options::grace`](super::Options::grace) after [`Self::leaving`],
-    /// or at once if the slot or the lease is lost. Never resolves without that option. The layer acts on it.
+    /// or at once if the slot or the lease is lost. Without that option, only a shutdown call closes it. The layer acts on it.
     pub fn closed(&self) -> impl Future<Output = ()> + Send + use<> {
         reached(self.stage.clone(), Stage::Closed)
     }

@@ -6,7 +6,11 @@ use annulus_ring::Slot;
 use annulus_util::clock::now;
 use tokio::{net::TcpListener, time::Instant};
 
-use super::{Ownership, State, stop::DEFAULT_TIMEOUT, table::Table};
+use super::{
+    Ownership, State,
+    stop::{DEFAULT_TIMEOUT, abandon_after},
+    table::Table,
+};
 use crate::Error;
 
 /// A sidecar that has not called for this long has stopped.
@@ -17,17 +21,35 @@ impl<S: State> Ownership<S> {
     /// Asks the sidecar to drain this node, and waits for that and the ring's soak, for at most `timeout`.
     /// Call it on SIGTERM, keep serving until it returns, and then stop the server. 25 s fit a grace period of 30 s.
     ///
+    /// After 60% of `timeout`, slots move without waiting for the requests that ignore [`Permit::leaving`](super::Permit::leaving).
+    ///
     /// # Errors
     /// Slots are left at the timeout, or the sidecar cannot drain.
     pub async fn shutdown(&self, timeout: Duration) -> Result<(), Error> {
         let deadline = now().saturating_add(timeout);
-        self.inner.table.lock().shutdown = Some((Instant::now(), timeout));
+        let began = Instant::now();
+        self.inner.table.lock().shutdown = Some((began, timeout));
         loop {
             if let Some(result) = outcome(&self.inner.table.lock(), now() >= deadline) {
                 self.inner.forwarder.stop();
                 return result;
             }
+            if began.elapsed() >= abandon_after(timeout) {
+                self.abandon_requests();
+            }
             tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// The process is about to exit, so waiting any longer for a request would lose its slot's state.
+    fn abandon_requests(&self) {
+        let mut table = self.inner.table.lock();
+        let records = table.slots.values_mut();
+        let requests: usize = records.map(|record| record.flights.abandon()).sum();
+        drop(table);
+        if requests > 0 {
+            tracing::warn!(requests, "abandoned requests that ignored their signal");
+            self.inner.table.notify();
         }
     }
 

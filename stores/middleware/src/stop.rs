@@ -14,6 +14,14 @@ const NOTICE: Duration = Duration::from_millis(100);
 /// How long an ordinary request may always run.
 const MIN_REQUEST_TIME: Duration = Duration::from_millis(500);
 
+/// How long a request has had its signal before a shutdown call abandons it.
+pub(super) const ABANDON_NOTICE: Duration = Duration::from_secs(1);
+
+/// When a shutdown call starts to abandon requests. Those that were closed at half time have had time to end.
+pub(super) fn abandon_after(timeout: Duration) -> Duration {
+    timeout / 5 * 3
+}
+
 /// A stop at one moment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stop {

@@ -26,6 +26,19 @@ async fn a_release_names_a_busy_slot_and_holds_it_only_once() {
     assert!(is_blocked(permit.closed()).await);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_call_abandons_a_request_that_ignores_its_signal() {
+    let node = Node::owner().await;
+    let permit = node.permit().await.unwrap();
+    let (ownership, began) = (node.ownership.clone(), tokio::time::Instant::now());
+    tokio::spawn(async move { ownership.shutdown(Duration::from_secs(25)).await });
+    let reply = node.hook("release", json!({"wait_ms": 20_000})).await;
+    assert!(reply.unwrap().cursor.is_some());
+    assert_eq!(began.elapsed().as_secs(), 15);
+    assert!(!permit.may_respond());
+    permit.closed().await;
+}
+
 /// Reports each call, and keeps the task's permit alive in the report.
 struct Reporter(mpsc::UnboundedSender<(&'static str, Option<Arc<Permit>>)>);
 
