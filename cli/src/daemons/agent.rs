@@ -144,6 +144,7 @@ impl Settings {
             .with_hooks(base, self.hook_timeout)
             .map_err(|error| match error {
                 RemoteError::Secret => Failure::usage(error.to_string(), "use letters and digits"),
+                RemoteError::NoSecret => Failure::usage(error.to_string(), ""),
                 error => Failure::usage(format!("--hooks: {error}"), "correct --hooks"),
             })?;
         if self.insecure_secrets {

@@ -54,7 +54,9 @@ impl Secrets {
         Ok(value)
     }
 
-    pub(crate) fn are_required(&self) -> bool {
+    /// False if `ANNULUS_HOOK_SECRET_OPTIONAL` is `1`.
+    #[must_use]
+    pub fn are_required(&self) -> bool {
         !self.is_optional
     }
 

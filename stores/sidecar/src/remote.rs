@@ -52,6 +52,12 @@ pub enum RemoteError {
     /// The secret cannot be sent as a header.
     #[error("ANNULUS_HOOK_SECRET has a control character")]
     Secret,
+    /// There is no secret, so the service could not tell the sidecar's calls from those of any other caller.
+    #[error(
+        "the hooks have no secret; give the sidecars and the services the same ANNULUS_HOOK_SECRET, or set \
+         ANNULUS_HOOK_SECRET_OPTIONAL=1 if any caller may read and delete the service's state"
+    )]
+    NoSecret,
     /// The hooks are on another host, and [`Remote::with_insecure_secrets`] was not called.
     #[error(
         "the hook secret would go to {0}, another host, in plaintext; run the sidecar beside its service, or pass --insecure-secrets"
@@ -127,18 +133,20 @@ impl Remote {
     }
 
     /// Posts the hooks under `base`, which is a URL or a path on the service. They carry the first secret in
-    /// `ANNULUS_HOOK_SECRET`, if that is set. They then fail if `base` is on another host.
+    /// `ANNULUS_HOOK_SECRET`, and fail if that would go to another host.
     ///
     /// # Errors
-    /// `base` or the secret is invalid.
+    /// `base` or the secret is invalid, or there is no secret and `ANNULUS_HOOK_SECRET_OPTIONAL` is not `1`.
     pub fn with_hooks(mut self, base: &str, timeout: Duration) -> Result<Self, RemoteError> {
         let base = url(&self.address, base)?;
         if base.query().is_some() {
             return Err(RemoteError::Query);
         }
-        self.secret = secret::Secrets::load(None)
-            .sent()
-            .map_err(|_| RemoteError::Secret)?;
+        let secrets = secret::Secrets::load(None);
+        self.secret = secrets.sent().map_err(|_| RemoteError::Secret)?;
+        if self.secret.is_none() && secrets.are_required() {
+            return Err(RemoteError::NoSecret);
+        }
         let (host, port) = (
             base.host().unwrap_or_default(),
             base.port_u16().unwrap_or(80),
