@@ -62,6 +62,15 @@ impl ForcedRemovalArgs {
                 owner.owned_ranges
             );
         }
+        let has_one_copy = !view.exclusive && view.kind == "cache" && view.rf == 1;
+        if let Some(owner) =
+            status.filter(|node| has_one_copy && node.down && node.owned_ranges > 0)
+        {
+            eprintln!(
+                "warning: the {} slot(s) of {node} have no other replica, and restart empty",
+                owner.owned_ranges
+            );
+        }
         if view.exclusive && self.stopped.is_some() {
             eprintln!("note: --stopped does not shorten the wait on an exclusive ring");
         }

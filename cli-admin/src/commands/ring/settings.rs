@@ -9,6 +9,7 @@ use clap::{Args, value_parser};
 
 use super::print_done;
 use crate::{
+    admin::ring_view,
     commands::follow::{ChangeArgs, RequestedChange, follow},
     exit::Result,
     input::{
@@ -101,7 +102,18 @@ pub(super) async fn auto_remove(
         after_ms: args.after.map(millis),
         ..Default::default()
     };
-    let set = admin.set_auto_remove(request).await?;
+    let mut set = admin.set_auto_remove(request).await?;
+    if args.after.is_some()
+        && let Ok(view) = ring_view(admin, &args.ring).await
+        && view.kind == "cache"
+        && view.rf == 1
+    {
+        set.notes.push(
+            "each slot has one replica, so the slots of a removed node lose their state, even if the node was only \
+             unreachable"
+                .to_owned(),
+        );
+    }
     let what = match args.after {
         None => "set to keep dead nodes until an operator removes them",
         Some(_) => "set to remove dead nodes automatically, unless confirmation is needed",
