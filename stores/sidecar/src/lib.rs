@@ -31,6 +31,7 @@
 //! ```
 
 mod exclusive;
+mod home;
 mod hooks;
 mod host;
 mod load;
@@ -39,6 +40,7 @@ mod node;
 mod probe;
 mod remote;
 mod restarts;
+mod self_drain;
 mod service;
 mod shared;
 mod stops;

@@ -20,8 +20,10 @@ use tonic::transport::server::Connected;
 
 use crate::{
     Service, StopRequests, exclusive,
+    home::Home,
     hooks::Hooks,
     monitor, probe,
+    self_drain::SelfDrain,
     shared::{Input, Shared},
 };
 
@@ -38,6 +40,8 @@ pub enum StartError {
 }
 
 /// A running node. It stops when dropped, but stays a member of the ring.
+///
+/// On an exclusive ring, the service's shutdown call drains the node, which joins again at the next start.
 #[derive(Debug)]
 pub struct Sidecar {
     server: NodeServer,
@@ -125,10 +129,12 @@ impl Sidecar {
 
     /// Starts everything but the listener.
     fn assemble(
-        config: AgentConfig,
+        mut config: AgentConfig,
         service: impl Service,
         input: Input,
     ) -> Result<Self, StartError> {
+        let home = Home::open(&config.dir);
+        config.dir = home.dir();
         let gate = config.gate(Limits::default())?;
         let shared = Arc::new(Shared {
             address: Some(service.address()),
@@ -138,7 +144,7 @@ impl Sidecar {
             ..Shared::default()
         });
         let dir = config.dir.clone();
-        let server = NodeServer::start(config, gate, shared.clone())?;
+        let server = NodeServer::start(config.clone(), gate, shared.clone())?;
         let guard = shared.guard.get_or_init(|| server.agent().guard());
         shared.catalog.follow(guard.clone());
         server.fail_on(reject_durable_ring(guard.clone()));
@@ -151,6 +157,9 @@ impl Sidecar {
         }
         let hooks = call_hooks(service, shared.clone(), server.agent().exclusive(), dir);
         server.spawn("hook", hooks.boxed());
+        let status = server.agent().watch_status();
+        let drain = SelfDrain::new(home, &config, shared.clone(), status);
+        server.fail_on(drain.run().boxed());
         Ok(Self { server, shared })
     }
 
@@ -196,9 +205,11 @@ impl Sidecar {
         self.shared.needs_membership.store(true, Relaxed);
     }
 
-    /// The service's requests for a drain. One that gets no answer waits until its deadline.
+    /// Takes over the service's requests for a drain, so that the sidecar no longer drains the node by itself. A
+    /// request that gets no answer waits until its deadline.
     #[must_use]
     pub fn stop_requests(&self) -> StopRequests {
+        self.shared.has_stop_handler.store(true, Relaxed);
         StopRequests::new(self.shared.clone())
     }
 

@@ -10,10 +10,10 @@ use std::{
 };
 
 use annulus_agent::{EpochGuard, NodeView, Usage, cache::Catalog};
-use annulus_ring::{Availability, Endpoint, MemberState, SessionId, Slot, Step};
+use annulus_ring::{Availability, Endpoint, MemberState, SessionId, Slot};
 use tokio::{sync::watch::Sender, time::Instant};
 
-use crate::{load::Meter, stops::Stop};
+use crate::{load::Meter, stops::Stop, warm_up::awaits_copies};
 
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
@@ -49,6 +49,8 @@ pub(crate) struct Shared {
     /// The node has left the ring, and the service has acknowledged the loss of every slot.
     pub released: Sender<bool>,
     pub stop: Sender<Stop>,
+    /// Whether the program has taken the stop requests, so that the sidecar leaves the drain to it.
+    pub has_stop_handler: AtomicBool,
     /// When the sidecar itself was told to stop.
     pub stopping_since: OnceLock<Instant>,
     /// Whether readiness needs the node to have joined.
@@ -160,8 +162,7 @@ impl Input {
     /// The transition that is waiting for the service's `prepare` hook, if any.
     pub fn warming(&self) -> Option<SessionId> {
         let view = self.view.as_ref()?;
-        self.warm_up.filter(|session| {
-            view.session() == Some(*session) && view.step() == Some(Step::Copying) && !self.left
-        })
+        self.warm_up
+            .filter(|session| view.session() == Some(*session) && awaits_copies(view) && !self.left)
     }
 }

@@ -8,7 +8,7 @@ use annulus_agent::{
     cache::{CacheStore, Catalog, Entries},
     exclusive::now,
 };
-use annulus_ring::{Endpoint, SessionId, Slot};
+use annulus_ring::{Endpoint, SessionId, Slot, Step};
 use bytes::Bytes;
 
 use crate::{
@@ -123,7 +123,14 @@ impl CacheStore for Shared {
             return no_records();
         }
         let view = Arc::new(view.clone());
+        // After the warm-up, the agent of a restarted sidecar may not ask for the copies any more.
+        let is_overdue = self.guard.wait().copies_slots()
+            && warm_up::awaits_copies(&view)
+            && view.step() != Some(Step::Copying);
         self.input.send_modify(|input| {
+            if is_overdue {
+                input.warm_up = view.session();
+            }
             let before = input.view.replace(view.clone());
             if before
                 .as_ref()

@@ -1,6 +1,7 @@
 //! Holds a plain ring's switch until the service has copied its incoming slots.
 //!
-//! The leader ends a warm-up at its time limit, unless a node reports that it is blocked.
+//! The leader ends a warm-up at its time limit, unless a node reports that it is blocked. That report can be late. But
+//! the later steps need this node's acknowledgements too, and each of those arrives together with the report.
 
 use annulus_agent::NodeView;
 use annulus_ring::{Slot, Step};
@@ -14,12 +15,18 @@ pub(crate) fn is_incoming(view: &NodeView, slot: Slot) -> bool {
         .any(|gainer| Some(gainer) == view.own)
 }
 
+/// Whether the transition has reached its warm-up, and has not switched yet.
+pub(crate) fn awaits_copies(view: &NodeView) -> bool {
+    view.step()
+        .is_some_and(|step| (Step::Copying..Step::Switched).contains(&step))
+}
+
 /// Why the running transition must not switch, if the service lacks copies and a hook fails or half of the
-/// warm-up has passed. The other half leaves time for the report to reach the leader.
+/// warm-up has passed.
 pub(crate) fn obstacle(shared: &Shared) -> Option<String> {
     let guard = shared.guard.get()?;
     let view = guard.view();
-    if guard.is_exclusive() || !guard.copies_slots() || view.step() != Some(Step::Copying) {
+    if guard.is_exclusive() || !guard.copies_slots() || !awaits_copies(&view) {
         return None;
     }
     let (restarts, since) = {
@@ -31,7 +38,8 @@ pub(crate) fn obstacle(shared: &Shared) -> Option<String> {
     if is_warm || !slots.any(|slot| is_incoming(&view, slot)) {
         return None;
     }
-    let is_late = since.is_none_or(|since| since.elapsed() >= guard.warm_up_limit() / 2);
+    let is_late = view.step() != Some(Step::Copying)
+        || since.is_none_or(|since| since.elapsed() >= guard.warm_up_limit() / 2);
     let error = shared.hook_error.borrow().clone();
     let cause =
         error.or_else(|| is_late.then(|| "the prepare hook has not finished".to_owned()))?;
