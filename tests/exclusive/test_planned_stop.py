@@ -38,9 +38,9 @@ class PlannedStopTest(unittest.TestCase):
         daemons = [self.node.sidecar, self.node.service]
         for daemon in daemons:
             daemon.process.terminate()
-        for daemon in daemons:
-            self.assertEqual(daemon.process.wait(TIMEOUT), 0)
+        self.assertEqual(self.node.sidecar.process.wait(TIMEOUT), 0)
         self.assertEqual(self.ring.slots_of("n2"), [])
+        self.assertEqual(self.node.service.process.wait(TIMEOUT), 0)
         for daemon in daemons:
             daemon.restart()
         self.assert_returns_with_nothing_lost()

@@ -33,6 +33,7 @@ pub mod net;
 pub mod operator;
 pub mod outage;
 pub mod peek;
+pub mod plain;
 mod probe;
 pub mod process;
 pub mod reads;

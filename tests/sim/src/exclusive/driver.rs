@@ -105,6 +105,9 @@ impl Driver<'_> {
             });
         }
         self.note_moves();
+        if matches!(self.mode, Mode::Faults | Mode::ForcedRemoval) {
+            self.stop_and_return(self.mode == Mode::ForcedRemoval)?;
+        }
         self.stop_clients()
     }
 

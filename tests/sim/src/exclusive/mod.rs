@@ -9,6 +9,7 @@ mod operator;
 mod recovery;
 mod service;
 mod sidecar;
+mod stop;
 mod wire;
 mod work;
 
@@ -50,6 +51,8 @@ pub fn everything() -> impl Iterator<Item = &'static str> {
         "automatic removal",
         "rejoin",
         "recovery",
+        "planned stop",
+        "stop cut short",
     ];
     let faults = ["leader kill", "kill", "freeze", "partition", "replacement"];
     let all = operations.into_iter().chain(faults).chain(STEPS);
@@ -87,6 +90,12 @@ struct State {
     frozen: Option<String>,
     /// The node whose service fails every hook on slots.
     failing: Option<String>,
+    /// The node whose service must make its shutdown call.
+    stopping: Option<String>,
+    /// The result of that call.
+    stopped: Option<Result<(), String>>,
+    /// The last node whose sidecar has ended by itself.
+    ended_sidecar: Option<String>,
     /// The slots in which each request opens a stream that does not end.
     open_streams: BTreeSet<Slot>,
     /// Whether services close no request, and release all of a batch or nothing, as released middleware does.

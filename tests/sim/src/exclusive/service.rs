@@ -40,6 +40,7 @@ const HOT_COST: u32 = 5;
 const LOCAL_READS: usize = 2;
 /// How long they take. With much less, one long handler would make its node seem slow.
 const LOCAL_READ_TIME: Duration = Duration::from_millis(50);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
 
 type Chunks = BoxStream<'static, Result<Bytes, Error>>;
 
@@ -125,6 +126,14 @@ pub(super) async fn run(node: String, shared: Shared) -> turmoil::Result {
                 Process::start(&node, &shared),
             ));
         }
+        if shared.with(|state| {
+            state
+                .stopping
+                .take_if(|stopping| *stopping == node)
+                .is_some()
+        }) {
+            tokio::spawn(current.clone().shut_down());
+        }
         previous = previous.filter(Process::report_slots);
         let is_request = matches!(message, Message::Increment { .. });
         let old = previous.as_ref().filter(|_| is_request && fastrand::bool());
@@ -167,6 +176,12 @@ impl Process {
             ownership,
             shared: shared.clone(),
         }
+    }
+
+    async fn shut_down(self) {
+        let stopped = self.ownership.shutdown(SHUTDOWN_TIMEOUT).await;
+        let stopped = stopped.map_err(|error| error.to_string());
+        self.shared.with(|state| state.stopped = Some(stopped));
     }
 
     /// Tells the checker for which slots a request would be acknowledged now, and returns whether any would.

@@ -78,5 +78,6 @@ pub(super) async fn run(config: AgentConfig, shared: Shared) -> turmoil::Result 
     shared.record.say(&node, "started");
     let reason = sidecar.ended().await;
     shared.record.say(&node, &format!("ended: {reason}"));
+    shared.with(|state| state.ended_sidecar = Some(node));
     Ok(())
 }

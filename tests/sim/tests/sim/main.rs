@@ -18,6 +18,7 @@ mod external;
 mod gate;
 mod latency;
 mod outages;
+mod plain;
 mod procedures;
 mod refills;
 mod restarts;
@@ -122,6 +123,7 @@ fn every_promise_holds() {
         assert_eq!(refills::run(seed, scenario, Record::printed()).broken, None);
         assert_eq!(empty_starts::run(seed, Record::printed()).broken, None);
         assert_eq!(returns::run(seed, Record::printed()).broken, None);
+        plain::sweep(&[seed]);
         if seed.is_multiple_of(contained::DEAD_CACHE_STRIDE) {
             let run = contained::run_dead_cache(seed, Record::printed());
             assert_eq!(run.broken, None);
@@ -146,6 +148,7 @@ fn every_promise_holds() {
         let seeds = Vec::from_iter(first..first + required);
         external::sweep(&seeds);
         outages::sweep(&seeds);
+        plain::sweep(&seeds[..seeds.len().div_ceil(3)]);
         contained::sweep(&seeds[..seeds.len().div_ceil(3)]);
     }
     sweep(first, required);
