@@ -51,6 +51,12 @@ class MoverReportTest(ControlCase):
         self.start_mover("while kill -0 $PPID; do sleep 1; done", "--fence-timeout 1s")
         self.assertIn("exceeded the mover's fence timeout", self.outcome())
 
+    def test_a_viewer_sees_only_the_exit_code_of_a_failed_program(self) -> None:
+        self.start_mover("echo s3cret >&2; exit 7")
+        outcome = self.outcome()
+        self.assertIn("exit code 7", outcome)
+        self.assertNotIn("s3cret", outcome)
+
     def test_a_stores_unknown_token_starts_a_recovery(self) -> None:
         refusal = json.dumps({"stored_token": {"generation": 1, "counter": 1000}})
         self.start_mover(f"echo '{refusal}'; exit 1")

@@ -148,7 +148,7 @@ class RingCase(ControlCase):
         mover = Daemon(self.processes, "annulus-mover", False)
         line = f"mover --ring {RING} --metrics {HOST}:{mover.port} --until-stdin-closes"
         program = ["--exec", sys.executable, "--", "-S", f"{PROGRAMS}/trapped_mover.py"]
-        mover.start([*self.command(line), *program])
+        mover.start([*self.command(line), "--report-output", *program])
         return mover
 
     def start_ring(self, servers: int = 1) -> None:

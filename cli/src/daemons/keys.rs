@@ -37,7 +37,7 @@ pub const REDIS: Keys = Keys(
 );
 pub const GATEWAY: Keys = Keys("redis proxy", &[DAEMON, GLOBAL, SECRETS, GATEWAY_ONLY]);
 pub const AGENT: Keys = Keys("agent", &[NODE, DAEMON, GLOBAL, AGENT_ONLY, JOIN, SECRETS]);
-pub const MOVER: Keys = Keys("mover", &[MOVING, GLOBAL, "exec args sizes"]);
+pub const MOVER: Keys = Keys("mover", &[MOVING, GLOBAL, "exec args sizes report_output"]);
 pub const POSTGRES: Keys = Keys(
     "postgres mover",
     &[

@@ -55,7 +55,16 @@ class ReplicatedCase(ControlCase):
         mover = Daemon(self.processes, "annulus-mover", False)
         line = f"mover --ring {RING} --metrics {HOST}:{mover.port} --until-stdin-closes"
         program, *arguments = python("trapped")
-        mover.start([*self.command(line), "--exec", program, "--", *arguments])
+        mover.start(
+            [
+                *self.command(line),
+                "--report-output",
+                "--exec",
+                program,
+                "--",
+                *arguments,
+            ]
+        )
 
     def start_reporter(self) -> None:
         command = python("reporter", BINARY, self.endpoints, RING)

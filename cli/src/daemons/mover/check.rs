@@ -107,6 +107,7 @@ pub async fn run(global: &Global, args: &CheckArgs) -> Result {
         .transpose()
         .map_err(|error| Failure::usage(error, "pass one executable file to --probe"))?;
     if let Some(program) = program {
+        let program = program.with_reported_output(true);
         let fix = "compare the program with docs/external/mover.md, and run the check again";
         return check(global, args, &program, probe.as_ref(), fix).await;
     }

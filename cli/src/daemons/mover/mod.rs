@@ -35,6 +35,9 @@ pub struct MoverArgs {
     /// Report each slot's bytes at most this often; with --exec, by running PROGRAM ARGS.. sizes
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     sizes: Option<Duration>,
+    /// Put the end of a failed program's standard error into the task's error, which every viewer can read
+    #[arg(long)]
+    report_output: bool,
     /// Arguments for the program
     #[arg(last = true)]
     args: Vec<OsString>,
@@ -53,6 +56,7 @@ enum MoverCommand {
 struct ProgramKeys {
     exec: Option<PathBuf>,
     args: Vec<String>,
+    report_output: bool,
     #[serde(deserialize_with = "daemon::timeout")]
     sizes: Option<Duration>,
 }
@@ -70,6 +74,8 @@ pub async fn run(global: &Global, mut args: MoverArgs) -> Result {
     if let Some(MoverCommand::Check(args)) = &args.command {
         return until_signal(closing, check::run(global, args)).await;
     }
+    // A survey's errors go only to this terminal.
+    let is_survey = !args.common.is_daemon();
     let daemon = args.common.load(global, keys::MOVER)?;
     let file: ProgramKeys = daemon.file.parse()?;
     // The file's arguments are meant for the file's program.
@@ -90,6 +96,7 @@ pub async fn run(global: &Global, mut args: MoverArgs) -> Result {
     if let Some(interval) = sizes {
         program = program.with_sizes(interval);
     }
+    program = program.with_reported_output(is_survey || args.report_output || file.report_output);
     daemon.run(closing, program).await
 }
 

@@ -34,11 +34,13 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Runs `PROGRAM [ARGS] TASK` without a shell, with the task as JSON on standard input.
 ///
 /// Each run has its own process group, which is killed when the task ends or its future is dropped.
+/// A failed task's output goes to the log and not into its error, which the servers show to every viewer.
 #[derive(Clone, Debug)]
 pub struct Exec {
     program: PathBuf,
     args: Vec<OsString>,
     size_interval: Option<Duration>,
+    reports_output: bool,
 }
 
 impl Exec {
@@ -52,6 +54,7 @@ impl Exec {
             program,
             args,
             size_interval: None,
+            reports_output: false,
         })
     }
 
@@ -60,6 +63,25 @@ impl Exec {
     pub fn with_sizes(mut self, interval: Duration) -> Self {
         self.size_interval = Some(interval);
         self
+    }
+
+    /// Whether a task's error quotes the end of standard error, and any invalid standard output.
+    #[must_use]
+    pub fn with_reported_output(mut self, reports_output: bool) -> Self {
+        self.reports_output = reports_output;
+        self
+    }
+
+    /// Logs an error that may quote the program, and keeps only `summary` as its message.
+    fn conceal(&self, error: TaskError, summary: &str) -> TaskError {
+        if self.reports_output {
+            return error;
+        }
+        tracing::warn!(%error, "the program failed");
+        TaskError {
+            message: format!("{summary}: the mover's log has the cause"),
+            ..error
+        }
     }
 
     /// Runs the program for something other than a task. Returns its standard output if it succeeds.
@@ -106,8 +128,15 @@ impl Exec {
 impl Perform for Exec {
     async fn perform(&self, task: &Task) -> Result<Output, TaskError> {
         let input = serde_json::to_string(task).map_err(TaskError::new)?;
-        let ended = self.run(task.kind.as_str(), input, task.token).await?;
+        let ended = self.run(task.kind.as_str(), input, task.token).await;
+        let ended = ended.map_err(|error| self.conceal(error, "the program failed"))?;
+        let summary = match ended.status.code() {
+            Some(0) => "the program's output is invalid".to_owned(),
+            Some(code) => format!("exit code {code}"),
+            None => "the program was killed".to_owned(),
+        };
         output::interpret(task.kind, ended.status, &ended.stdout, &ended.stderr)
+            .map_err(|error| self.conceal(error, &summary))
     }
 
     fn size_interval(&self) -> Option<Duration> {

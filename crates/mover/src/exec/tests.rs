@@ -24,9 +24,29 @@ fn task(name: &str) -> Task {
     task.try_into().unwrap()
 }
 
+fn shell(script: &str) -> Exec {
+    Exec::new("sh", ["-c", script, "sh"].map(OsString::from).into()).unwrap()
+}
+
 async fn run(name: &str, script: &str) -> Result<Output, TaskError> {
-    let exec = Exec::new("sh", ["-c", script, "sh"].map(OsString::from).into()).unwrap();
+    let exec = shell(script).with_reported_output(true);
     exec.perform(&task(name)).await
+}
+
+#[tokio::test]
+async fn an_error_quotes_none_of_the_programs_output_by_default() {
+    for (script, expected, copy_again) in [
+        ("echo s3cret >&2; exit 65", "exit code 65", true),
+        ("echo s3cret", "output is invalid", false),
+        (r#"echo '{"s3cret": 1}'; exit 1"#, "exit code 1", false),
+        ("echo s3cret >&2; kill -9 $$", "killed", false),
+        ("echo s3cret >&2; yes", "the program failed", false),
+    ] {
+        let error = shell(script).perform(&task("fence")).await.unwrap_err();
+        assert!(error.message.contains(expected), "{script}: {error}");
+        assert!(!error.message.contains("s3cret"), "{script}: {error}");
+        assert_eq!(error.copy_again, copy_again, "{script}");
+    }
 }
 
 #[tokio::test]
@@ -166,8 +186,7 @@ async fn sizes_come_from_the_program_and_a_misspelled_field_gives_none() {
     for (field, expected) in [("room_bytes", 1), ("room", 0)] {
         let printed = json!({"sizes": [{"node": "db1", "slots": {"7": 512}, field: 9}]});
         let script = format!(r#"grep -q '"task":"sizes"' && [ "$1" = sizes ] && echo '{printed}'"#);
-        let exec = Exec::new("sh", ["-c", &script, "sh"].map(OsString::from).into()).unwrap();
-        let sizes = exec.sizes(&task("survey")).await;
+        let sizes = shell(&script).sizes(&task("survey")).await;
         assert_eq!(sizes.len(), expected);
         for size in sizes {
             assert_eq!((size.slots[&7], size.room_bytes), (512, Some(9)));
