@@ -164,6 +164,31 @@ class Installed(ReleaseTest):
         admin.annulus("cluster", "verify")
         self.assertRegex(pods[1].annulus("ring", "list"), r"(?s)orders.*users")
 
+    def test_an_upgrade_deletes_only_the_servers_and_nodes_that_it_names(self) -> None:
+        ring = {"zones": {"a": 2, "b": 1}}
+        self.install(insecure=True, rings={"r": ring}, movers={"s": {}})
+        fewer: dict[str, object] = {"rings": {"r": {"zones": {"a": 1}}}}
+        accepted = {"acceptRemoval": ["annulus-r-a-1"]}
+        refusals: list[tuple[dict[str, object], str]] = [
+            (fewer, "acceptRemoval={annulus-r-a-1}"),
+            ({"serverIds": [1]}, "acceptRemoval={annulus-1,annulus-2}"),
+            ({"rings": {"r": None}}, "annulus-r-a-0, annulus-r-a-1, annulus-r-b-0"),
+            ({"rings": {"r": {"zones": {"a": 0}}}, **accepted}, "pods annulus-r-a-0"),
+            ({**accepted}, "which these values keep"),
+        ]
+        for values, error in refusals:
+            with self.assertRaisesRegex(CommandFailed, re.escape(error)):
+                self.install(CHART, **values)
+        self.install(CHART, **fewer, **accepted, movers={"s": {"replicas": 1}})
+        self.assertEqual(get("statefulset/annulus-r-a")["spec"]["replicas"], 1)
+        budgets = [item["spec"] for item in get("poddisruptionbudgets")["items"]]
+        lenient = [
+            budget["selector"]["matchLabels"]["app.kubernetes.io/component"]
+            for budget in budgets
+            if budget.get("unhealthyPodEvictionPolicy") == "AlwaysAllow"
+        ]
+        self.assertEqual(lenient, ["mover"])
+
     def test_a_customized_plaintext_server_grows_to_three(self) -> None:
         self.install(
             insecure=True,

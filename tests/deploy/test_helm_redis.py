@@ -72,7 +72,7 @@ class Redis(ReleaseTest):
 
         old = self.gateway().name
         update = {"zones": {"b": 1}, "gateway": {"podAnnotations": {"round": "1"}}}
-        self.install(rings={"cache": update})
+        self.install(rings={"cache": update}, acceptRemoval=[EXTRA])
 
         def is_updated() -> bool:
             ready = self.kubelet.sync()

@@ -123,7 +123,7 @@ class DataNodes(ReleaseTest):
         until("the join", lambda: state() == "active")
         self.admin.annulus("node", "drain", "users", EXTRA)
         until("the removal", lambda: state() is None)
-        self.install(rings={"users": {"zones": {"c": 2}}})
+        self.install(rings={"users": {"zones": {"c": 2}}}, acceptRemoval=[EXTRA])
         self.finish_roll(self.start_roll(), self.kubelet.sync)
         self.assertEqual(self.kubelet.stops, [*NODES, EXTRA])
         self.admin.annulus("node", "forget", "users", EXTRA)

@@ -10,6 +10,9 @@ imagePullSecrets: []
 # Changing it does not change Raft membership; see docs/operations/deploy.md.
 serverIds: [1, 2, 3]
 
+# The pods of servers and data nodes that an upgrade may delete, because they have left the cluster or their ring.
+acceptRemoval: []
+
 # OnDelete: an upgrade restarts no server until you run deploy/helm/roll.
 # RollingUpdate: Kubernetes restarts the servers, and may stop one while another is down.
 updateStrategy: OnDelete
@@ -19,7 +22,7 @@ updateStrategy: OnDelete
 # listenAddress and podMonitor with the servers.
 rings: {}
 #  users:
-#    # Pods per zone. Drain a node before you lower a count; see docs/operations/deploy.md.
+#    # Pods per zone. To lower a count, drain the nodes and list them in acceptRemoval.
 #    zones: {us-east-1a: 2, us-east-1b: 2, us-east-1c: 2}
 #    # The label of Kubernetes nodes whose values are the zones above.
 #    zoneLabel: topology.kubernetes.io/zone

@@ -29,6 +29,8 @@ kind: PodDisruptionBudget
 metadata: {{- toYaml $metadata | nindent 2 }}
 spec:
   maxUnavailable: 1
+  # An unready gateway serves nothing, so it must not block the drain of a Kubernetes node.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{- toYaml $selector | nindent 6 }}
 ---

@@ -52,6 +52,8 @@ kind: PodDisruptionBudget
 metadata: {{- toYaml $metadata | nindent 2 }}
 spec:
   maxUnavailable: 1
+  # A mover is unready until its ring exists, which must not block the drain of a Kubernetes node.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{- toYaml $selector | nindent 6 }}
 ---
