@@ -234,6 +234,10 @@ class DatabaseWrapper(postgresql.DatabaseWrapper):
         with self._control():
             super()._savepoint_commit(sid)
 
+    def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
+        config().check_password_route(conn_params)
+        return super().get_new_connection(conn_params)
+
     def connect(self) -> None:
         # Receivers of connection_created mean this connection, and not a tenant's.
         with scoped(None):

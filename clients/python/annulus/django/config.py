@@ -9,17 +9,19 @@ from typing import Any
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS
+from django.db import DEFAULT_DB_ALIAS, OperationalError
 from django.utils.module_loading import import_string
 
 from ..client import Client
 from ..psycopg.connecting import Address, Login
-from ..psycopg.passwords import is_unprotected
+from ..psycopg.entries import ShardingError
+from ..psycopg.passwords import exposure, is_unprotected, other_host
 from ..psycopg.routing import Routing
 from .tables import Tables
 
 # A second connection to the configured host, for use beside a tenant's transaction.
 SHARED_ALIAS = "shared"
+_OPT_IN = 'ANNULUS["INSECURE_SECRETS"]'
 
 _DEFAULTS: dict[str, Any] = {
     "TABLES": None,
@@ -119,9 +121,22 @@ class Config:
         if key not in self._logins:
             arguments = {"password": database["PASSWORD"], **database["OPTIONS"]}
             is_exposed = is_unprotected(arguments) and not self.insecure_secrets
-            opt_in = 'ANNULUS["INSECURE_SECRETS"]' if is_exposed else None
+            opt_in = _OPT_IN if is_exposed else None
             self._logins.setdefault(key, Login(address, opt_in))
         return self._logins[key]
+
+    def check_password_route(self, arguments: Mapping[str, Any]) -> None:
+        """Applies the shards' rule to a login at the configured host, given libpq's arguments."""
+        if self.insecure_secrets or not is_unprotected(arguments):
+            return
+        try:
+            host = other_host(arguments)
+        except OSError as error:
+            raise OperationalError(
+                f"cannot resolve the database's host: {error}"
+            ) from error
+        if host:
+            raise ShardingError(exposure(host, _OPT_IN))
 
     def close(self) -> None:
         """Stops the client."""

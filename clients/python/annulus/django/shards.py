@@ -114,6 +114,8 @@ class Shards:
             settings["HOST"], settings["PORT"] = address
             options["hostaddr"] = ""
         wrapper = postgresql.DatabaseWrapper(settings, self._owner.alias)
+        if not address:
+            config().check_password_route(wrapper.get_connection_params())
         wrapper.is_shard = True
         replace_receiver()
         # The owner checks the thread.

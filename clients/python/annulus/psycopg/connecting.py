@@ -17,7 +17,7 @@ from psycopg.conninfo import make_conninfo
 
 from ..router import Unavailable
 from .entries import ShardingError
-from .passwords import is_own_host
+from .passwords import exposure, is_own_host
 
 T = TypeVar("T")
 
@@ -70,10 +70,7 @@ class Login:
                 return
         except OSError as error:
             raise Unavailable(error) from error
-        raise ShardingError(
-            f"{host}:{port} is on another host and no sslmode is set, so a password would go to an "
-            f"unverified server, perhaps in plaintext; set sslmode=verify-full, or {self._opt_in}"
-        )
+        raise ShardingError(exposure(f"{host}:{port}", self._opt_in))
 
     def _raise_if_outage(self, error: psycopg.OperationalError) -> None:
         timed_out = isinstance(error, psycopg.errors.ConnectionTimeout)

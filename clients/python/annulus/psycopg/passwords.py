@@ -22,6 +22,26 @@ def is_unprotected(arguments: Mapping[str, Any]) -> bool:
     return bool(setting("password") or setting("service") or os.path.isfile(passfile))
 
 
+def other_host(arguments: Mapping[str, Any]) -> str | None:
+    """A host that libpq may dial with these arguments, and that is not known to be this one."""
+
+    def setting(key: str) -> str:
+        return str(arguments.get(key) or os.environ.get(f"PG{key.upper()}", ""))
+
+    if setting("service") and not arguments.get("host"):
+        return f"the host of the service {setting('service')}"
+    hosts = (setting("hostaddr") or setting("host")).split(",")
+    return next((host for host in hosts if host and not is_own_host(host, 5432)), None)
+
+
+def exposure(host: str, opt_in: str) -> str:
+    """The message of a refused login."""
+    return (
+        f"{host} is on another host and no sslmode is set, so a password would go to an "
+        f"unverified server, perhaps in plaintext; set sslmode=verify-full, or {opt_in}"
+    )
+
+
 def is_own_host(host: str, port: int) -> bool:
     """Whether all of its addresses are this host's or pod's. Raises ``OSError`` if it has none."""
     if host.startswith(("/", "@")):

@@ -9,6 +9,7 @@ from typing import Any
 from django.db.backends.postgresql import base as postgresql
 from django.db.backends.postgresql import operations
 
+from ..config import config
 from ..lock_waits import limit_on_writer
 
 
@@ -22,6 +23,10 @@ class DatabaseWrapper(postgresql.DatabaseWrapper):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.execute_wrappers.append(limit_on_writer)
+
+    def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
+        config().check_password_route(conn_params)
+        return super().get_new_connection(conn_params)
 
     def must_filter(self) -> bool:
         """The compiler refuses every table that it would filter."""
