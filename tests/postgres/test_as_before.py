@@ -412,7 +412,8 @@ class AsBefore(PostgresCase):
             SCHEMA + ids, Postgres(self.processes, version, settings)
         )
         shard.sql(f"""CREATE USER {BACKUP} BYPASSRLS IN ROLE {APP};
-            ALTER DATABASE {self.database} OWNER TO {APP}""")
+            ALTER DATABASE {self.database} OWNER TO {APP};
+            ALTER DATABASE {self.database} SET annulus.every_shard = on""")
         return shard
 
     def test_every_stage_behaves_like_a_plain_database(self) -> None:

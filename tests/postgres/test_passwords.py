@@ -33,6 +33,24 @@ with Client(endpoints, "shards") as ring:
         except Exception as error:
             print(repr(error))
 """
+DJANGO = """
+import sys
+from annulus.django import databases
+from django.conf import settings
+from django.db import connections
+
+host, port, sslmode, opt_in = sys.argv[1:]
+options = {"sslmode": sslmode} if sslmode else {}
+settings.configure(
+    DATABASES=databases({"NAME": "app", "HOST": host, "PORT": port, "OPTIONS": options}),
+    ANNULUS={"TABLES": "tables.toml", "INSECURE_SECRETS": bool(opt_in)},
+)
+for alias in connections:
+    try:
+        connections[alias].ensure_connection()
+    except Exception as error:
+        print(repr(error))
+"""
 
 
 class TwoHostsCase(PostgresCase):
@@ -86,6 +104,31 @@ class Passwords(TwoHostsCase):
         shared = '[shared]\npublication = "p"\nconnection_file = "writer"'
         self.write_tables(["t"], f'[tls]\nmode = "prefer"\n{shared}')
         self.assertIn("but no sslmode", self.postgres(prepare, code=REFUSED))
+
+    def test_a_migration_tool_needs_a_mode_that_it_cannot_miss(self) -> None:
+        def migrate(tool: str, code: int) -> str:
+            line = f"migrate --tables {TABLES} --shard {self.other.address} -- {tool}"
+            return self.execute([self.binary, "postgres", *line.split()], code)
+
+        # The mover has no password, but the tool may have one.
+        del os.environ["PGPASSWORD"]
+        self.assertIn("set PGSSLMODE=verify-full", migrate("tool", REFUSED))
+        self.write_tables(["t"], '[tls]\nmode = "require"')
+        self.assertIn("add sslmode=require", migrate("tool jdbc://{host}/", REFUSED))
+        migrate("tool jdbc://{host}/?sslmode=require", UNREACHABLE)
+        migrate("tool", UNREACHABLE)
+
+    def test_djangos_own_connections_follow_the_rule(self) -> None:
+        for server, sslmode, opt_in, refusals in [
+            (self.other, "", "", 2),
+            (self.other, "", "yes", 0),
+            (self.other, "disable", "", 0),
+            (self.own, "", "", 0),
+        ]:
+            arguments = [*server.address.split(":"), sslmode, opt_in]
+            output = self.execute([sys.executable, "-c", DJANGO, *arguments])
+            self.assertEqual(output.count("INSECURE_SECRETS"), refusals, output)
+            self.assert_sent(server, not refusals)
 
     def test_a_mover_reports_its_refusal_and_obeys_the_opt_in(self) -> None:
         self.create_ring(self.other)

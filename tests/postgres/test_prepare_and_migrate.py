@@ -28,6 +28,7 @@ ALTER TABLE posts ADD board_id bigint;
 UPDATE posts p SET board_id = (SELECT id FROM boards WHERE org_id = p.org_id);
 ALTER TABLE posts ALTER board_id SET NOT NULL, ADD FOREIGN KEY (board_id) REFERENCES boards;
 """
+UNDEFINED_COLUMN = "42703"
 PSQL = ["--", "psql", "-Xq", "-vON_ERROR_STOP=1", "-c"]
 
 
@@ -163,7 +164,8 @@ class Migrate(ShardsCase):
         children = """CREATE TABLE settings (board bigint PRIMARY KEY REFERENCES boards);
             CREATE TABLE items (board bigint PRIMARY KEY REFERENCES settings);
             INSERT INTO settings SELECT id FROM boards; INSERT INTO items TABLE settings"""
-        self.on_ring("migrate", "--renumber", *PSQL, MIGRATION + children)
+        flags = ["--renumber", "--add-columns"]
+        self.on_ring("migrate", *flags, *PSQL, MIGRATION + children)
         linked = (
             "SELECT board FROM items JOIN posts USING (org_id) WHERE board = board_id"
         )
@@ -197,7 +199,8 @@ class Migrate(ShardsCase):
             "the earlier run", self.on_ring("migrate", "--", "true", code=REFUSED)
         )
         self.second.sql(
-            "UPDATE plans SET id = 3 WHERE id = 4; ALTER TABLE plans ADD extra int"
+            """SET annulus.every_shard = on;
+            UPDATE plans SET id = 3 WHERE id = 4; ALTER TABLE plans ADD extra int"""
         )
         self.assertIn("extra integer", self.on_ring("migrate", *run, "", code=REFUSED))
         tables = self.directory / TABLES
@@ -223,9 +226,12 @@ class Migrate(ShardsCase):
         for shard in self.shards.values():
             likes = "CREATE TABLE likes (post int PRIMARY KEY REFERENCES posts)"
             shard.sql(f"SELECT annulus.enter_all(); {likes}", user=APP)
+        self.assertIn("--add-columns", self.on_ring("migrate", "--", "true", code=3))
+        with self.refused(UNDEFINED_COLUMN):
+            self.first.sql("SELECT org_id FROM likes")
         self.postgres("install", self.first, code=REFUSED)
         self.run_fixes(self.first)
-        self.on_ring("migrate", "--", "true")
+        self.on_ring("migrate", "--add-columns", "--", "true")
         with self.refused(NOT_ENTERED):
             self.second.sql("SELECT org_id FROM likes", user=APP)
 

@@ -21,6 +21,7 @@ CREATE TRIGGER perform AFTER INSERT ON requests FOR EACH ROW EXECUTE FUNCTION pe
 SEED = """INSERT INTO seats VALUES (0, 0, '', 0), (1, 1, '', 1), (0, 2, '', 2), (0, 3, '', 3);
     INSERT INTO posts VALUES (0, 0, 0)"""
 SETTINGS = """slot_function = "modulo"
+allow_differences = ["tenants", "users"]
 reference = [{name = "tenants"}, {name = "users"}]
 local = [{name = "requests"}]"""
 CASCADE = "DELETE FROM users WHERE id = 0"
@@ -122,7 +123,7 @@ class PartitionedRows(PostgresCase):
             CREATE TABLE later PARTITION OF low DEFAULT;
             CREATE TABLE high PARTITION OF seats DEFAULT;"""
         seed = "INSERT INTO seats VALUES (0, 2), (1, 2), (0, 3)"
-        settings = 'slot_function = "modulo"\nreference = [{name = "ids"}]'
+        settings = 'slot_function = "modulo"\nreference = [{name = "ids"}]\nallow_differences = ["ids"]'
         source, target = self.start_pair(schema, ["seats"], seed, settings)
         self.move(source, target, [0])
         # It would revive a retained row, or hide a live one.

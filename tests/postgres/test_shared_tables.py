@@ -28,6 +28,7 @@ INSERT INTO emails VALUES (1, 1, 'one'), (2, NULL, 'two');
 CREATE PUBLICATION shared FOR TABLE users, emails;
 """
 EVERY_SHARD = "SELECT annulus.enter_all(); SET LOCAL annulus.every_shard = on"
+BULK_LOAD = "SET session_replication_role = replica"
 LACKS = r"db2 lacks 1 row\(s\) of the reference table public.users"
 # What the large hosted services give their administrator.
 HOSTED = f"""
@@ -53,7 +54,8 @@ class References(PostgresCase):
     def setUp(self) -> None:
         super().setUp()
         seed = "INSERT INTO users VALUES (1), (2); INSERT INTO posts VALUES (1, 1, 1), (2, 1, NULL)"
-        self.source, self.target = self.start_pair(SCHEMA, ["posts"], seed, USERS)
+        settings = f'allow_differences = ["users"]\n{USERS}'
+        self.source, self.target = self.start_pair(SCHEMA, ["posts"], seed, settings)
         self.pair = self.source, self.target, [self.slot(1)]
 
     def test_a_move_needs_only_the_rows_that_its_own_point_to(self) -> None:
@@ -91,6 +93,42 @@ class References(PostgresCase):
             self.assertRegex(self.task("fence", *self.pair, code=1), LACKS)
 
 
+class Unreplicated(PostgresCase):
+    def test_a_change_to_one_shard_is_refused_or_stops_the_move(self) -> None:
+        schema = """CREATE TABLE posts (tenant_id bigint PRIMARY KEY);
+            CREATE TABLE rates (percent int, added timestamptz DEFAULT now());
+            CREATE TABLE schema_migrations (seconds float DEFAULT random());
+            INSERT INTO rates VALUES (19); INSERT INTO schema_migrations DEFAULT VALUES"""
+        shared = 'reference = [{name = "rates"}, {name = "schema_migrations"}]'
+        seed = "INSERT INTO posts VALUES (1)"
+        source, target = self.start_pair(schema, ["posts"], seed, shared)
+        pair = source, target, [self.slot(1)]
+        differs = "shared table public.rates has other rows here"
+        # The only shard that serves takes any write.
+        source.sql("UPDATE rates SET percent = 20")
+        self.task("copy", *pair)
+        self.assertIn(differs, self.task("catch_up", *pair, code=1))
+        target.sql(f"{EVERY_SHARD}; UPDATE rates SET percent = 20")
+        self.task("catch_up", *pair)
+        source.sql("UPDATE rates SET percent = 21")
+        self.assertIn(differs, self.task("fence", *pair, code=1))
+        target.sql(f"{EVERY_SHARD}; UPDATE rates SET percent = 21")
+        for name in "fence", "activate":
+            self.task(name, *pair)
+
+        for shard in source, target:
+            for statement in [
+                "INSERT INTO rates VALUES (7)",
+                "UPDATE rates SET percent = 7",
+                "TRUNCATE rates",
+                f"{BULK_LOAD}; DELETE FROM rates",
+            ]:
+                with self.assertRaisesRegex(psycopg.Error, "it is not replicated"):
+                    shard.sql(statement)
+            shard.sql(f"{EVERY_SHARD}; INSERT INTO rates VALUES (7)")
+            shard.sql("INSERT INTO schema_migrations DEFAULT VALUES")
+
+
 class Replicated(OwnedCase):
     """`users` and its partitioned child `emails` are published, and `plans` is not."""
 
@@ -126,12 +164,14 @@ class Replicated(OwnedCase):
             "TRUNCATE all_emails",
         ]:
             self.assert_refused(self.subscriber, statement, "subscribes to it")
+        with self.assertRaisesRegex(psycopg.Error, "subscribes to it"):
+            self.subscriber.sql(f"{BULK_LOAD}; INSERT INTO users VALUES (7)")
         rekey = "UPDATE users SET id = 3 WHERE id = 2"
         for statement in delete, rekey:
             self.assert_refused(self.writer, statement, "on its writer alone")
 
         for shard in self.subscriber, self.writer:
-            shard.sql("INSERT INTO plans VALUES (1)", user=APP)
+            shard.sql(f"{EVERY_SHARD}; INSERT INTO plans VALUES (1)", user=APP)
             shard.sql(f"SELECT annulus.enter_all(); {delete}", user=APP)
             shard.sql(f"{EVERY_SHARD}; {rekey}", user=APP)
         changes = """UPDATE users SET id = id; DELETE FROM emails WHERE id = 2;
@@ -141,10 +181,22 @@ class Replicated(OwnedCase):
         wait_until("the new user", lambda: self.subscriber.sql(users) == [(3,), (4,)])
         self.assertEqual(self.subscriber.sql("TABLE emails"), [(1, None, "one")])
 
+        self.subscriber.sql(f"{EVERY_SHARD}; DELETE FROM plans")
+        self.expect(r"store_unverified.*public.plans has 0 row\(s\) here, but 1")
+
         self.subscriber.sql("ALTER TABLE all_emails DISABLE TRIGGER annulus_shared")
         self.expect("store_unverified.*shared table public.emails has a missing")
         self.postgres("install", self.writer, self.subscriber)
         self.assert_refused(self.subscriber, "DELETE FROM emails", "subscribes to it")
+
+    @pytest.mark.long
+    def test_check_reports_a_change_that_reached_only_a_subscriber(self) -> None:
+        self.join(self.subscriber)
+        change = f"{EVERY_SHARD}; UPDATE emails SET address = 'new'"
+        self.subscriber.sql(change, user=APP)
+        self.expect("store_unverified.*public.emails has other rows here")
+        self.writer.sql(change, user=APP)
+        wait_until("equal rows", lambda: "public.emails" not in self.health())
 
     @pytest.mark.long
     def test_a_shard_takes_writes_once_it_no_longer_subscribes(self) -> None:

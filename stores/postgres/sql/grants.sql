@@ -1,6 +1,6 @@
 DECLARE
     -- The mover's role, its database, the tables that move, the reference and local tables, the reference
-    -- tables alone, whether the file has a [shared] section, and whether it allows consumers of their changes.
+    -- tables that get triggers, and whether the file allows consumers of their changes.
     {declarations}
     item record;
     listed text;
@@ -47,7 +47,7 @@ BEGIN
     FOR item IN
         SELECT c.oid::regclass AS name, relnamespace::regnamespace AS schema, rolname,
             root = ANY (moving) AS moves,
-            root = ANY (shared) AND (has_publication OR to_regclass(root) IN (
+            relkind IN ('r', 'p') AND (root = ANY (shared) OR to_regclass(root) IN (
                 SELECT coalesce(pg_partition_root(srrelid), srrelid::regclass) FROM pg_subscription_rel)) AS is_guarded,
             (SELECT min(quote_ident(attname)) FROM pg_constraint JOIN pg_attribute ON attrelid = confrelid AND attnum = confkey[1]
              WHERE confrelid = c.oid AND coalesce(pg_partition_root(conrelid), conrelid::regclass)
@@ -68,13 +68,10 @@ BEGIN
             IF item.key IS NOT NULL AND NOT has_any_column_privilege(mover, item.name, 'UPDATE') THEN
                 EXECUTE format('GRANT UPDATE (%s) ON %s TO %I', item.key, item.name, mover);
             END IF;
-            IF item.is_guarded AND NOT has_table_privilege(mover, item.name, 'TRIGGER') THEN
-                EXECUTE format('GRANT TRIGGER ON %s TO %I', item.name, mover);
-            END IF;
-            CONTINUE;
+            CONTINUE WHEN NOT item.is_guarded;
         END IF;
-        -- Only an owner can add indexes and policies. Joining a superuser's role would make the
-        -- mover a superuser, so it takes over such a table instead. Other roles keep their access.
+        -- Only an owner can add indexes and policies, or make a trigger fire always. Joining a superuser's role
+        -- would make the mover a superuser, so it takes over such a table instead. Other roles keep their access.
         IF NOT has_schema_privilege(mover, item.schema, 'CREATE') THEN
             EXECUTE format('GRANT CREATE ON SCHEMA %s TO %I', item.schema, mover);
         END IF;

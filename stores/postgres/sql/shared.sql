@@ -1,28 +1,39 @@
--- Refuses a write to a replicated shared table that would leave the shards different. The argument names the publication.
--- Its triggers are ordinary ones, so a subscription's own writes do not fire them.
+-- Refuses a write to a shared table that would leave the shards different. The argument names the publication, if
+-- there is one. It starts with * for a table that each shard may change on its own.
 CREATE OR REPLACE FUNCTION annulus.check_shared_write() RETURNS trigger
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     root regclass := coalesce(pg_partition_root(TG_RELID), TG_RELID::regclass);
+    publication text := ltrim(TG_ARGV[0], '*');
+    action text := CASE TG_OP WHEN 'INSERT' THEN 'insert into' WHEN 'DELETE' THEN 'delete from' ELSE lower(TG_OP) END;
+    every_shard boolean := coalesce(current_setting('annulus.every_shard', true) = 'on', false);
+    -- The triggers fire in every session, but only a subscription's worker writes without a statement.
+    is_replicating boolean := current_setting('session_replication_role') = 'replica' AND current_query() IS NULL;
     -- A visit to all tenants deletes a shared row on every shard, and the foreign keys' actions may update others.
-    runs_everywhere boolean := TG_OP <> 'INSERT' AND (current_setting('annulus.every_shard', true) = 'on'
+    runs_everywhere boolean := TG_OP <> 'INSERT' AND (every_shard
         OR current_setting('annulus.visiting', true) = 'on' AND (TG_OP = 'DELETE' OR pg_trigger_depth() > 1));
     comparison text;
     changes_key boolean := true;
 BEGIN
-    IF runs_everywhere THEN
+    IF is_replicating OR runs_everywhere THEN
         NULL;
     ELSIF EXISTS (SELECT FROM pg_subscription_rel WHERE root = coalesce(pg_partition_root(srrelid), srrelid::regclass)) THEN
         RAISE insufficient_privilege USING
-            MESSAGE = format('cannot %s the shared table %s here: this shard subscribes to it, so no other shard would get the write',
-                             CASE TG_OP WHEN 'INSERT' THEN 'insert into' WHEN 'DELETE' THEN 'delete from' ELSE lower(TG_OP) END, root),
+            MESSAGE = format('cannot %s the shared table %s here: this shard subscribes to it, so no other shard would get the write', action, root),
             HINT = 'Connect to the writer of the shared tables.' || CASE TG_OP WHEN 'INSERT' THEN ''
                 ELSE ' If you run this statement on every shard, first run SET LOCAL annulus.every_shard = on.' END;
+    ELSIF NOT every_shard AND NOT starts_with(TG_ARGV[0], '*')
+        AND EXISTS (SELECT FROM annulus.member, annulus.slots WHERE state <> 'serving')
+        AND NOT EXISTS (SELECT FROM pg_publication, pg_get_publication_tables(pubname::text)
+                        WHERE publication IN (pubname, '') AND root = coalesce(pg_partition_root(relid), relid::regclass)) THEN
+        RAISE insufficient_privilege USING
+            MESSAGE = format('cannot %s the shared table %s on one shard: it is not replicated, so no other shard would get the write', action, root),
+            HINT = 'Replicate the table, or use `annulus postgres migrate`. If you run this statement on every shard, first run SET LOCAL annulus.every_shard = on.';
     ELSIF TG_OP IN ('UPDATE', 'DELETE') THEN
         -- A subscriber checks no foreign key, so the rows of its unpublished tables would point to nothing.
         WITH published AS MATERIALIZED (
             SELECT coalesce(pg_partition_root(relid), relid::regclass) AS name
-            FROM pg_publication, pg_get_publication_tables(pubname::text) WHERE pubname = TG_ARGV[0])
+            FROM pg_publication, pg_get_publication_tables(pubname::text) WHERE pubname = publication)
         SELECT string_agg(DISTINCT CASE attgenerated WHEN ''
                    THEN format('ROW(($1).%1$I)::text <> ROW(($2).%1$I)::text', attname) ELSE 'false' END, ' OR ')
         INTO comparison

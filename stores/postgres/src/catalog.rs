@@ -158,7 +158,7 @@ fn table_list(config: &TablesFile) -> String {
 }
 
 /// Can fail if an object is dropped during the query, which makes its definition null.
-fn decode<T: DeserializeOwned>(connection: &Connection, json: &str) -> Result<T, Error> {
+pub(crate) fn decode<T: DeserializeOwned>(connection: &Connection, json: &str) -> Result<T, Error> {
     serde_json::from_str(json).map_err(|error| {
         Error::Refused(format!(
             "{}: cannot read the schema, which may be changing: {error}",

@@ -14,6 +14,7 @@ mod repair;
 mod requirements;
 mod review;
 mod secrets;
+mod shared_rows;
 mod tables_file;
 mod tasks;
 mod tls;

@@ -25,6 +25,9 @@ pub(crate) struct Repair {
     /// Whether it changes the IDs of rows.
     #[serde(skip)]
     pub renumbers: bool,
+    /// Whether it adds a column, which takes over its name in the application's statements.
+    #[serde(skip)]
+    pub adds_tenant_column: bool,
 }
 
 /// Its kind, the tables that it locks or fills, and its SQL.
@@ -64,6 +67,7 @@ impl Repair {
             blocks_writes: false,
             is_additive: true,
             renumbers: false,
+            adds_tenant_column: false,
         }
     }
 

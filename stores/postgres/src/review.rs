@@ -112,6 +112,11 @@ impl Review {
         !self.decisions.is_empty()
     }
 
+    /// Whether a fix adds a tenant column.
+    pub fn adds_tenant_columns(&self) -> bool {
+        self.repairs.iter().any(|repair| repair.adds_tenant_column)
+    }
+
     fn repairs(&self, blocks_writes: bool) -> impl Iterator<Item = &Repair> {
         let repairs = self.repairs.iter();
         repairs.filter(move |it| it.blocks_writes == blocks_writes)

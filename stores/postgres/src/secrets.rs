@@ -1,11 +1,11 @@
 //! Keeps a password from crossing hosts in plaintext, or from reaching an unverified server, unless the user chose that.
 
-use std::net::IpAddr;
+use std::{env, ffi::OsString, net::IpAddr};
 
 use annulus_util::is_own_address;
 use tokio_postgres::config::Host;
 
-use crate::{Error, TablesFile, connect::split_address};
+use crate::{Error, TablesFile, TlsMode, connect::split_address};
 
 impl TablesFile {
     /// Lets passwords go to other hosts although the file sets no `tls.mode`.
@@ -21,13 +21,7 @@ impl TablesFile {
         if self.has_tls_mode || self.insecure_secrets {
             return Ok(Vec::new());
         }
-        let found = tokio::net::lookup_host(split_address(address)?).await;
-        let found = found.map_err(|error| Error::Connect {
-            address: address.to_owned(),
-            reason: error.to_string(),
-        })?;
-        let ips: Vec<IpAddr> = found.map(|socket| socket.ip()).collect();
-        if !ips.is_empty() && ips.iter().copied().all(is_own_address) {
+        if let Some(ips) = own_addresses(address).await? {
             return Ok(ips);
         }
         let setting = match self.takes_tls_from_environment {
@@ -39,6 +33,71 @@ impl TablesFile {
              perhaps in plaintext: set {setting}, or pass --insecure-secrets"
         )))
     }
+
+    /// The file's TLS mode, as libpq names it.
+    pub(crate) fn sslmode(&self) -> &'static str {
+        match self.tls.mode {
+            TlsMode::Disable => "disable",
+            TlsMode::Prefer => "prefer",
+            TlsMode::Require => "require",
+            TlsMode::VerifyFull if self.verifies_host => "verify-full",
+            TlsMode::VerifyFull => "verify-ca",
+        }
+    }
+
+    /// The variables with which a program that logs in at `address` protects its password as the file asks. `words`
+    /// are its arguments, in which `{host}` stands for the server. The user's own variables take precedence.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if the server is on another host, and the program may send it a password under a default mode.
+    pub async fn tls_variables(
+        &self,
+        address: &str,
+        words: &[String],
+    ) -> Result<Vec<(&'static str, OsString)>, Error> {
+        let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
+        let mentions = |text: &str| words.iter().any(|word| word.to_lowercase().contains(text));
+        let is_chosen = self.insecure_secrets || mentions("sslmode=");
+        if is_chosen || own_addresses(address).await?.is_some() {
+            return Ok(Vec::new());
+        }
+        let refuse = |fix: &str| {
+            Err(Error::Refused(format!(
+                "{address} is on another host, so the program could send its password to an unverified server, \
+                 perhaps in plaintext: {fix}, or pass --insecure-secrets"
+            )))
+        };
+        let inherited = variable("PGSSLMODE");
+        let own = self.has_tls_mode.then(|| self.sslmode());
+        let Some(mode) = inherited.as_deref().or(own) else {
+            return refuse("set PGSSLMODE=verify-full and PGSSLROOTCERT");
+        };
+        if ["disable", "allow", "prefer"].contains(&mode) {
+            return Ok(Vec::new());
+        }
+        // A driver that needs a URL, such as JDBC, may ignore the variables.
+        if mentions("{host}") {
+            return refuse(&format!("add sslmode={mode} to its URL"));
+        }
+        let mut variables = vec![("PGSSLMODE", OsString::from(mode))];
+        if inherited.is_none() && mode != "require" && variable("PGSSLROOTCERT").is_none() {
+            let roots = self.tls.ca.clone().unwrap_or_else(|| "system".into());
+            variables.push(("PGSSLROOTCERT", roots.into_os_string()));
+        }
+        Ok(variables)
+    }
+}
+
+/// The host's IP addresses, if all of them are this host's.
+async fn own_addresses(address: &str) -> Result<Option<Vec<IpAddr>>, Error> {
+    let found = tokio::net::lookup_host(split_address(address)?).await;
+    let found = found.map_err(|error| Error::Connect {
+        address: address.to_owned(),
+        reason: error.to_string(),
+    })?;
+    let ips: Vec<IpAddr> = found.map(|socket| socket.ip()).collect();
+    let is_own = !ips.is_empty() && ips.iter().copied().all(is_own_address);
+    Ok(is_own.then_some(ips))
 }
 
 /// Whether a connection string may hold a password.

@@ -203,6 +203,14 @@ impl TablesFile {
             .collect()
     }
 
+    /// Whether `allow_differences` lists this reference table.
+    pub(crate) fn may_differ(&self, schema: &str, table: &str) -> bool {
+        let qualified = format!("{schema}.{table}");
+        self.allow_differences
+            .iter()
+            .any(|listed| *listed == qualified || listed == table)
+    }
+
     /// The reference and local tables.
     pub(crate) fn staying(&self) -> impl Iterator<Item = &ReferenceTable> {
         self.references.iter().chain(&self.locals)

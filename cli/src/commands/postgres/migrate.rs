@@ -3,7 +3,7 @@
 use std::{io, process::Stdio, time::Duration};
 
 use annulus_client::AdminClient;
-use annulus_postgres::{Migration, MigrationShard, TablesFile};
+use annulus_postgres::{Migration, MigrationShard, SetupError, TablesFile};
 use annulus_proto::v1;
 use annulus_ring::{Endpoint, RingName};
 use clap::{ArgGroup, Args};
@@ -49,6 +49,9 @@ pub struct MigrateArgs {
     /// Give new serial IDs to rows of a new table that have the same ones on two shards; only foreign keys follow the change
     #[arg(long)]
     renumber: bool,
+    /// Add the tenant column to a table that lacks it; in a statement on that table, its unqualified name then means that column
+    #[arg(long)]
+    add_columns: bool,
     /// Migrate the shared tables' writer last, so that their replication never waits; only if no column of theirs is dropped or renamed
     #[arg(long)]
     writer_last: bool,
@@ -81,9 +84,17 @@ pub(super) async fn run(global: &Global, args: MigrateArgs) -> Result {
         None => None,
     };
     let addresses = addresses(&args, ring.as_ref())?;
+    // A refusal must come before the first shard changes.
+    for address in &addresses {
+        config
+            .tls_variables(address, &args.program)
+            .await
+            .map_err(failure)?;
+    }
     let migration = Migration::begin(&config, &addresses)
         .await
-        .map_err(failure)?;
+        .map_err(failure)?
+        .with_added_columns(args.add_columns);
     let mut shards = checked_shards(&migration, &args, ring.as_ref()).await?;
     if args.dry_run {
         for shard in shards.iter().filter(|it| !skips(&args, it)) {
@@ -123,7 +134,7 @@ pub(super) async fn run(global: &Global, args: MigrateArgs) -> Result {
         let finished = migration
             .finish(&shards, args.renumber, &mut |it| report.say(it))
             .await;
-        finished.map_err(|error| refusal(error, &config, Some(&args.tables.fixes())))?;
+        finished.map_err(|error| unfinished(error, &config, &args))?;
         match &ring {
             Some(ring) => ring.resume(&mut report).await,
             None => Ok(()),
@@ -133,6 +144,18 @@ pub(super) async fn run(global: &Global, args: MigrateArgs) -> Result {
         return Err(error.with_more_advice(&how_to_continue(&done, ring.as_ref())));
     }
     report.end(addresses)
+}
+
+fn unfinished(error: SetupError, config: &TablesFile, args: &MigrateArgs) -> Failure {
+    let needs_columns = matches!(&error, SetupError::Unfit(review) if review.adds_tenant_columns());
+    let refused = refusal(error, config, Some(&args.tables.fixes()));
+    match needs_columns && !args.add_columns {
+        true => refused.with_more_advice(
+            "An added column takes over its name in the statements that use its table. If those qualify that name, \
+             you can pass --add-columns instead of running the script",
+        ),
+        false => refused,
+    }
 }
 
 fn addresses(args: &MigrateArgs, ring: Option<&Ring>) -> Result<Vec<String>> {
@@ -261,6 +284,8 @@ async fn run_program(
         ),
         ("ANNULUS_SHARD_ADDRESS", &shard.address),
     ]);
+    let tls = config.tls_variables(&shard.address, &args.program).await;
+    command.envs(tls.map_err(failure)?);
     if output == Output::Json {
         command.stdout(Stdio::from(io::stderr()));
     }

@@ -116,7 +116,7 @@ repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice
                CASE WHEN EXISTS (SELECT FROM hooks h WHERE root = t.oid AND on_update AND mode = 'O' AND NOT is_filler)
                     THEN 'quietbackfill' ELSE 'backfill' END, name::text, format(
                'UPDATE %1$s c SET %2$I = %3$s WHERE c.%2$I IS NULL', name, tenant, replace(lookup, E'\x01', 'c'))]) || n.statements END,
-           false, true,
+           false, attnum IS NOT NULL,
            CASE WHEN attnotnull IS NOT TRUE THEN format('SELECT * FROM %s c WHERE %s IS NULL', name, replace(expression, E'\x01', 'c')) END,
            'some rows lead to no tenant. Give them a parent that has one',
            name::text, CASE WHEN (SELECT attnum IS NULL FROM tables WHERE oid = parent) THEN ARRAY[parent::text] END,

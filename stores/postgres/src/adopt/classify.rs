@@ -9,7 +9,7 @@ use std::{
 use serde::Deserialize;
 
 /// The tables in which common tools record the migrations that they have applied.
-const LEDGERS: [&str; 16] = [
+pub(crate) const LEDGERS: [&str; 16] = [
     "__EFMigrationsHistory",
     "__diesel_schema_migrations",
     "__drizzle_migrations",

@@ -89,19 +89,12 @@ fn client(program: &str, (login, address): (&TablesFile, &str)) -> Result<Comman
     for name in inherited.filter(|it| it.as_encoded_bytes().starts_with(b"PG")) {
         command.env_remove(name);
     }
-    let mode = match login.tls.mode {
-        TlsMode::Disable => "disable",
-        TlsMode::Prefer => "prefer",
-        TlsMode::Require => "require",
-        TlsMode::VerifyFull if login.verifies_host => "verify-full",
-        TlsMode::VerifyFull => "verify-ca",
-    };
     command.envs([
         ("PGHOST", host),
         ("PGPORT", &port.to_string()),
         ("PGDATABASE", &login.database),
         ("PGUSER", &login.user),
-        ("PGSSLMODE", mode),
+        ("PGSSLMODE", login.sslmode()),
         ("PGCONNECT_TIMEOUT", "10"),
     ]);
     command.envs(password(login)?.map(|it| ("PGPASSWORD", it)));

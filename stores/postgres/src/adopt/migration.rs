@@ -1,11 +1,11 @@
 //! The databases' side of a migration of all shards.
 
-use super::shared_tables;
 use crate::{
     Connection, Error, Progress, SetupError, TablesFile,
     error::At as _,
     install::{self, guard_version},
     repair::Repair,
+    shared_rows::{self, MAKE_EQUAL, Scope},
 };
 
 /// Held for the session. No slot is negative, and an installation takes -1.
@@ -35,6 +35,7 @@ pub struct Migration<'a> {
     /// Positions among the members, for the replicated shared tables.
     writer: Option<usize>,
     subscribers: Vec<usize>,
+    may_add_columns: bool,
 }
 
 /// One shard's state.
@@ -46,7 +47,7 @@ pub struct MigrationShard {
     /// The ring that it has joined.
     pub ring: Option<String>,
     /// Options for libpq with which a session sees the rows of the slots that the shard serves now, and may
-    /// update and delete the rows of replicated shared tables.
+    /// change the rows of shared tables.
     pub options: String,
     /// How many slots have rows here that have left or are arriving.
     pub old_slots: u64,
@@ -94,7 +95,15 @@ impl<'a> Migration<'a> {
             members,
             writer,
             subscribers,
+            may_add_columns: false,
         })
+    }
+
+    /// Whether [`Self::finish`] may add a tenant column, which can change the meaning of existing statements.
+    #[must_use]
+    pub fn with_added_columns(mut self, is_allowed: bool) -> Self {
+        self.may_add_columns = is_allowed;
+        self
     }
 
     /// The shards' states.
@@ -157,10 +166,15 @@ impl<'a> Migration<'a> {
         let all = Vec::from_iter(self.members.iter().map(|it| it.address().to_owned()));
         let enforced = shards.iter().filter(|it| it.is_enforced);
         let enforced = Vec::from_iter(enforced.map(|it| it.address.clone()));
-        let is_allowed = |it: &Repair| it.is_additive || it.renumbers && may_renumber;
+        let is_allowed = |repair: &Repair| {
+            repair.is_additive
+                || repair.renumbers && may_renumber
+                || repair.adds_tenant_column && self.may_add_columns
+        };
         install::converge(self.config, &all, &enforced, is_allowed, report).await?;
-        let fix = "make it the same on every shard, and correct the rows that point to it";
-        shared_tables::compare(self.config, &Vec::from_iter(&self.members), &[], fix).await?;
+        let members: Vec<&Connection> = self.members.iter().collect();
+        let scope = Scope::Unreplicated(&[]);
+        shared_rows::require_equal(self.config, &members, scope, MAKE_EQUAL).await?;
         self.await_subscribers(false).await?;
         for db in &self.members {
             install::unlock(db).await?;

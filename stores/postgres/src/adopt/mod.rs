@@ -6,9 +6,9 @@ mod dump;
 mod login;
 mod migration;
 mod new_shard;
-mod shared_tables;
 mod subscription;
 
+pub(crate) use classify::LEDGERS;
 pub use draft::draft;
 pub use login::Login;
 pub use migration::{Migration, MigrationShard};

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use postgres_protocol::password::scram_sha_256;
 
-use super::{dump, migration, shared_tables};
+use super::{dump, migration};
 use crate::{
     Connection, Error, Problem, Progress, SetupError, TableConfig, TablesFile,
     catalog::Catalog,
@@ -13,6 +13,7 @@ use crate::{
     install::{self, texts},
     notices,
     quote::{ident, literal},
+    shared_rows::{self, Scope},
 };
 
 /// The quoted names of the user's tables, sequences and materialized views, each with that of the table that it is part of.
@@ -148,7 +149,8 @@ impl NewShard {
         if has_schema {
             let fix = "recreate this database without tables, because a migration may have run since its copy";
             let own = config.connect(address).await?;
-            shared_tables::compare(config, &[source, &own], &replicated, fix).await?;
+            let scope = Scope::Unreplicated(&replicated);
+            shared_rows::require_equal(config, &[source, &own], scope, fix).await?;
         }
         let all = [&self.others[..], std::slice::from_ref(address)].concat();
         let enforced = Vec::from_iter((!config.allow_unenforced).then(|| address.clone()));

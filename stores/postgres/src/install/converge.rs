@@ -30,8 +30,17 @@ pub(crate) async fn converge(
         }
         let repairs = review.repairs.iter();
         let allowed = Vec::from_iter(repairs.filter(|it| is_allowed(it)));
+        // Later repairs use the column.
+        let lacks_column = review
+            .repairs
+            .iter()
+            .any(|repair| repair.adds_tenant_column && !is_allowed(repair));
         // Other problems do not stop the repairs, because an interrupted run leaves the schemas different.
-        if !preflight.has_privileges || allowed.is_empty() || rounds.next().is_none() {
+        if lacks_column
+            || !preflight.has_privileges
+            || allowed.is_empty()
+            || rounds.next().is_none()
+        {
             renumbering::leave_open(&mut review);
             return Err(SetupError::Unfit(review));
         }

@@ -1,5 +1,6 @@
 //! The privileges of the mover's role.
 
+use super::shared::is_written_alone;
 use crate::{
     Config, TablesFile,
     quote::{dollar_quoted, literal},
@@ -31,6 +32,9 @@ fn script(config: &TablesFile) -> String {
     let shared: Vec<_> = config
         .references
         .iter()
+        .filter(|table| {
+            config.shared.is_some() || !is_written_alone(config, &table.schema, &table.name)
+        })
         .map(|table| literal(&table.sql()))
         .collect();
     let declarations = [
@@ -39,7 +43,6 @@ fn script(config: &TablesFile) -> String {
         format!("moving text[] := ARRAY[{}]::text[];", moving.join(", ")),
         format!("staying text[] := ARRAY[{}]::text[];", staying.join(", ")),
         format!("shared text[] := ARRAY[{}]::text[];", shared.join(", ")),
-        format!("has_publication boolean := {};", config.shared.is_some()),
         format!("has_consumers boolean := {has_consumers};"),
     ];
     let body = include_str!("../../sql/grants.sql")

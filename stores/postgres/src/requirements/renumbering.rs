@@ -56,6 +56,7 @@ pub(crate) async fn review(
                 blocks_writes: true,
                 is_additive: false,
                 renumbers: true,
+                adds_tenant_column: false,
             });
         }
     }

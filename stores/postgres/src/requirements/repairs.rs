@@ -75,6 +75,7 @@ pub(crate) async fn review(
         } else {
             review.repairs.push(Repair {
                 address: db.address().to_owned(),
+                adds_tenant_column: candidate.provides.is_some() && !candidate.repair.is_additive,
                 ..candidate.repair
             });
         }

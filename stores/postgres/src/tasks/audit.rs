@@ -12,6 +12,7 @@ use super::{
     inspection::Inspection,
     records::{ABSENT, FENCED, Record, Records, SERVING, STAGED},
     session::{Session, update},
+    shared_audit::SharedAudit,
 };
 use crate::TablesFile;
 
@@ -32,12 +33,14 @@ pub(super) struct Memory {
     token: Token,
     /// By address.
     inspections: BTreeMap<String, Inspection>,
+    shared: SharedAudit,
 }
 
 pub(super) async fn run(config: &TablesFile, audit: &Audit, memory: &mut Memory) -> AuditReport {
     let Memory {
         token: seen,
         inspections,
+        shared,
     } = memory;
     let map = &audit.map;
     let (mut shards, mut report) = (Vec::new(), AuditReport::default());
@@ -72,7 +75,26 @@ pub(super) async fn run(config: &TablesFile, audit: &Audit, memory: &mut Memory)
     let checks = Vec::from_iter(shards.iter().map(|it| it.check(config, audit, &shards)));
     let checked = join_all(checks).await;
     findings.extend(checked.into_iter().flatten());
+    // A member without slots serves no tenant, and the moves to it compare its tables.
+    let owners: Vec<&Shard> = shards
+        .iter()
+        .filter(|shard| !shard.owned.is_empty())
+        .collect();
+    let connections: Vec<_> = owners
+        .iter()
+        .map(|shard| &shard.session.connection)
+        .collect();
+    shared.renew(config, &connections).await;
+    for member in owners.iter().map(|shard| &shard.session.member) {
+        let mut problems = shared.problems.iter();
+        if let Some(problem) = problems.find(|problem| problem.address == member.address)
+            && findings.iter().all(|other| other.node != member.node)
+        {
+            findings.push(finding(member, false, problem.sentence()));
+        }
+    }
     report.notices = collect_notices(&shards);
+    report.notices.extend(shared.notice.clone());
     report
 }
 

@@ -19,6 +19,7 @@ mod references;
 mod reinstalled;
 mod rows;
 mod session;
+mod shared_audit;
 mod sizes;
 mod space;
 mod standbys;

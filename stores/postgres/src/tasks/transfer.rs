@@ -17,7 +17,12 @@ use super::{
     references,
     session::{Session, update},
 };
-use crate::{Error, quote::literal, requirements::unlisted};
+use crate::{
+    Error,
+    quote::literal,
+    requirements::unlisted,
+    shared_rows::{self, MAKE_EQUAL, Scope},
+};
 
 /// A fence stops the source after a replay of at most this many keys, or once the backlog stops shrinking.
 const SMALL_BACKLOG: i64 = 200;
@@ -110,6 +115,7 @@ impl PostgresMover {
             }
             self.throttle.await_resumption().await;
             let counts = pair.advance_and_verify(&cursor).await?;
+            pair.require_equal_shared_tables(Scope::All).await?;
             for moved in pair
                 .target
                 .worth_analyzing(pair.everything(), &counts)
@@ -230,11 +236,19 @@ impl Pair<'_> {
         Ok(counts)
     }
 
+    /// A tenant must read the same shared rows after its move, and a key that it stores must mean the same row.
+    async fn require_equal_shared_tables(&self, scope: Scope<'_>) -> Result {
+        let members = [&self.source.connection, &self.target.connection];
+        Ok(shared_rows::require_equal(self.config, &members, scope, MAKE_EQUAL).await?)
+    }
+
     /// Does all the work that grows with the data, while the source still serves.
     async fn prepare_fence(&self, cursor: Cursor) -> Result {
         if cursor.verified.as_ref() != Some(&self.stamps) {
             self.advance_and_verify(&cursor).await?;
         }
+        // The catch-up has compared the large tables, which could outlast a fence's time limit.
+        self.require_equal_shared_tables(Scope::Small).await?;
         self.await_standbys().await?;
         let mut previous = i64::MAX;
         loop {
