@@ -263,6 +263,14 @@ impl<C: CacheStore> RangeStore for C {
         Ok(())
     }
 
+    fn give_up_through(&self, _: Slot, _: Copy, _: Vec<Stray>, _: Position) -> Result {
+        Ok(())
+    }
+
+    fn common_position(&self, _: Slot, _: Copy, watermark: Position) -> Position {
+        watermark
+    }
+
     fn needs_purges(&self) -> bool {
         !C::PURGES_ITSELF
     }

@@ -349,6 +349,7 @@ impl Shared {
         };
         let mut end = merge.run(stream, progress).await?;
         let (cut, _claim) = (end.cut, end.claim.take());
+        end.acknowledged = self.acknowledged_for_copy(slot, session, cut).await?;
         let finish = end.finish(slot, copy, true);
         let permits = (turn, self.restore_permit().await);
         self.store.finish(finish, permits).await?;
@@ -402,7 +403,8 @@ impl Shared {
             // Only a replica in the fork's term can use it. An older one checks all its records.
             let above = fork.filter(|fork| from.is_some_and(|held| held.reign == fork.reign));
             let above = above.map(|fork| self.store.inner().common_position(slot, copy, fork));
-            self.discard_divergent(&source, slot, copy, above).await?;
+            self.discard_divergent(&source, slot, copy, above, cut)
+                .await?;
         }
         // Advance the watermark last: a watermark in the new term promises that no earlier write is
         // missing and no divergent record remains.
@@ -451,29 +453,85 @@ impl Shared {
         slot: Slot,
         session: SessionId,
     ) -> Result<Option<Position>, FetchError> {
+        let header = self.header_of_owner(slot, session).await?;
+        Ok(header.collected.map(Into::into))
+    }
+
+    /// Whether a record that only the owner and a copy hold can be on too few replicas.
+    fn doubts_copies(&self) -> bool {
+        let view = self.guard.view();
+        let quorums = view
+            .lookup
+            .as_ref()
+            .map(|lookup| lookup.snapshot().quorums());
+        self.guard.trust().is_durable
+            && quorums.is_some_and(|quorums| quorums.old.w.max(quorums.new.w) > 2)
+    }
+
+    /// The position above which a copy that ends at `cut` may hold unacknowledged writes, if that matters.
+    pub(crate) async fn acknowledged_for_copy(
+        self: &Arc<Self>,
+        slot: Slot,
+        session: SessionId,
+        cut: Position,
+    ) -> Result<Option<Position>, FetchError> {
+        if !self.doubts_copies() {
+            return Ok(None);
+        }
+        let header = Box::pin(self.header_of_owner(slot, session)).await?;
+        match self.source(slot)?.term() == cut.reign {
+            true => Ok(header.acknowledged.map(Into::into)),
+            false => Err(FetchError::OwnerGone { slot }),
+        }
+    }
+
+    /// Fetches a tail from a future term, which has no records.
+    async fn header_of_owner(
+        self: &Arc<Self>,
+        slot: Slot,
+        session: SessionId,
+    ) -> Result<v1::RecordChunk, FetchError> {
         let source = self.source(slot)?;
-        // Only the floor is needed, so request a tail from a future term, which has no records.
         let from = Some(Position::new(source.term().next(), 0));
         let asked = async {
             let copy = Copy::Staging(session);
             let mut stream = self.tail(&source, slot, copy, from).await?;
             let chunk = source.received(stream.try_next().await)?;
-            let chunk = chunk.ok_or_else(|| source.incomplete())?;
-            Ok(chunk.collected.map(Into::into))
+            chunk.ok_or_else(|| source.incomplete())
         };
         self.until_owner_changes(slot, asked).await
     }
 
     /// Discards the divergent records: those of older terms, above `above`, that differ from the owner's.
-    /// Scans the versions above `above` and sends their keys to the owner, one chunk at a time.
+    /// Scans the versions above `above` and sends their keys to the owner, one chunk at a time. The replica
+    /// must already have the owner's records up to `cut`.
     async fn discard_divergent(
         self: &Arc<Self>,
         source: &Source,
         slot: Slot,
         copy: Copy,
         above: Option<Position>,
+        cut: Position,
     ) -> Result<(), FetchError> {
-        self.sift(source, slot, copy, above, source.term()).await
+        let term = source.term();
+        if !self.guard.trust().is_durable {
+            // A cache's replica can differ in any number of records.
+            return self.sift(source, slot, copy, above, term).await;
+        }
+        // The old watermark covers these records, so it must go with them. Otherwise a failover to this node
+        // would neither fetch them from the replicas that still have them, nor have those discard them.
+        let (mut strays, mut suspects) = (Vec::new(), SuspectScan::new(slot, copy, above, term));
+        let (interrupt, _running) = Interrupt::on_drop(&self.stop);
+        while let Some(asked) = suspects.next_chunk(self, &interrupt).await? {
+            strays.extend(self.find_divergent(source, slot, copy, asked).await?);
+        }
+        if !strays.is_empty() {
+            let discard = self
+                .store
+                .call(move |store| store.give_up_through(slot, copy, strays, cut));
+            discard.await?;
+        }
+        Ok(())
     }
 
     /// Replaces the records above `above` and before `term` with the owner's, where they differ.
@@ -486,41 +544,26 @@ impl Shared {
         term: Epoch,
     ) -> Result<(), FetchError> {
         let (interrupt, _running) = Interrupt::on_drop(&self.stop);
-        let mut open: Option<Suspects> = None;
-        loop {
-            let interrupt = interrupt.clone();
-            let read = self.store.call(move |store| {
-                let suspects = match open {
-                    Some(suspects) => suspects,
-                    None => Suspects {
-                        versions: interrupt.scan(store.versions(slot, copy, above)?),
-                        term,
-                        chunk: Vec::new(),
-                        is_last: false,
-                    },
-                };
-                suspects.read_chunk()
-            });
-            let mut suspects = read.await?;
-            let asked = std::mem::take(&mut suspects.chunk);
-            open = (!suspects.is_last).then_some(suspects);
-            if !asked.is_empty() {
-                self.discard_divergent_chunk(source, slot, copy, asked)
+        let mut suspects = SuspectScan::new(slot, copy, above, term);
+        while let Some(asked) = suspects.next_chunk(self, &interrupt).await? {
+            let strays = self.find_divergent(source, slot, copy, asked).await?;
+            if !strays.is_empty() {
+                self.store
+                    .call(move |store| store.give_up(slot, copy, strays))
                     .await?;
             }
-            if open.is_none() {
-                return Ok(());
-            }
         }
+        Ok(())
     }
 
-    async fn discard_divergent_chunk(
+    /// Those of the `asked` records that differ from the owner's.
+    async fn find_divergent(
         self: &Arc<Self>,
         source: &Source,
         slot: Slot,
         copy: Copy,
         asked: Vec<(Bytes, Position)>,
-    ) -> Result<(), FetchError> {
+    ) -> Result<Vec<Stray>, FetchError> {
         let wrong = |error| source.invalid_message(error);
         let held = asked.iter().map(|(key, version)| v1::KeyVersion {
             key: key.clone(),
@@ -534,8 +577,8 @@ impl Shared {
         };
         let answer = self.asked(source)?.sift(request).await;
         let mut stream = source.received(answer)?.into_inner();
+        let mut strays = Vec::new();
         while let Some(chunk) = source.received(stream.message().await)? {
-            let mut strays = Vec::with_capacity(chunk.strays.len());
             for stray in chunk.strays {
                 let at = usize::try_from(stray.at).unwrap_or(usize::MAX);
                 let (key, version) = asked.get(at).ok_or_else(|| source.incomplete())?;
@@ -545,15 +588,14 @@ impl Shared {
                     instead: stray.instead.map(record).transpose().map_err(wrong)?,
                 });
             }
-            let count = strays.len();
+        }
+        let count = strays.len();
+        if count > 0 {
             info!(%slot, %copy, count, owner = %source.node, reign = %source.term(),
                 "discarded divergent records from a previous owner");
             self.metrics.strays.inc_by(count as u64);
-            self.store
-                .call(move |store| store.give_up(slot, copy, strays))
-                .await?;
         }
-        Ok(())
+        Ok(strays)
     }
 
     /// Opens the records above `from` of a replica that takes no more writes from the previous owner.
@@ -614,6 +656,7 @@ impl Shared {
                 through: floor,
                 completes: false,
                 collected,
+                acknowledged: None,
             };
             self.store.finish(finish, ()).await?;
         }
@@ -654,6 +697,60 @@ impl Shared {
             digest,
             records: answer.records,
         })
+    }
+}
+
+/// Reads a replica's [`Suspects`] on the store's threads, a chunk at a time.
+struct SuspectScan {
+    slot: Slot,
+    copy: Copy,
+    above: Option<Position>,
+    term: Epoch,
+    open: Option<Suspects>,
+    has_ended: bool,
+}
+
+impl SuspectScan {
+    fn new(slot: Slot, copy: Copy, above: Option<Position>, term: Epoch) -> Self {
+        Self {
+            slot,
+            copy,
+            above,
+            term,
+            open: None,
+            has_ended: false,
+        }
+    }
+
+    async fn next_chunk(
+        &mut self,
+        shared: &Shared,
+        interrupt: &Interrupt,
+    ) -> Result<Option<Vec<(Bytes, Position)>>, StoreError> {
+        let (slot, copy, above, term) = (self.slot, self.copy, self.above, self.term);
+        while !self.has_ended {
+            let (open, interrupt) = (self.open.take(), interrupt.clone());
+            let read = shared.store.call(move |store| {
+                let suspects = match open {
+                    Some(suspects) => suspects,
+                    None => Suspects {
+                        versions: interrupt.scan(store.versions(slot, copy, above)?),
+                        term,
+                        chunk: Vec::new(),
+                        is_last: false,
+                    },
+                };
+                suspects.read_chunk()
+            });
+            let mut suspects = read.await?;
+            let chunk = std::mem::take(&mut suspects.chunk);
+            self.has_ended = suspects.is_last;
+            self.open = (!suspects.is_last).then_some(suspects);
+            if !chunk.is_empty() {
+                return Ok(Some(chunk));
+            }
+        }
+        Ok(None)
     }
 }
 

@@ -41,6 +41,8 @@ pub(super) struct End {
     pub fork: Option<Position>,
     /// The source's collection floor.
     pub collected: Option<Position>,
+    /// The position up to which a write quorum has the source's records.
+    pub acknowledged: Option<Position>,
     /// The last chunk of a whole copy, not yet merged.
     records: Vec<Record>,
     /// The disk space for `records`.
@@ -57,6 +59,7 @@ impl End {
             through: self.cut,
             completes,
             collected: self.collected,
+            acknowledged: self.acknowledged,
         }
     }
 }
@@ -168,6 +171,7 @@ impl Merge<'_> {
                     cut,
                     fork: chunk.fork.map(Position::from),
                     collected,
+                    acknowledged: chunk.acknowledged.map(Position::from),
                     records,
                     claim: None,
                 };

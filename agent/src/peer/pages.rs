@@ -97,6 +97,7 @@ impl Pages {
             records: page.records.into_iter().map(message).collect(),
             cut: page.next.is_none().then(|| cut.into()),
             fork: None,
+            acknowledged: None,
             collected: collected.map(Into::into),
             cursor: page
                 .next

@@ -10,6 +10,7 @@ use crate::store::{Copy, Cut, RangeStore, Record, StoreError};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Header {
     fork: Option<Position>,
+    acknowledged: Option<Position>,
     pub collected: Option<Position>,
 }
 
@@ -22,6 +23,7 @@ impl Header {
             fork: cut.and(self.fork).map(Into::into),
             collected: self.collected.map(Into::into),
             cursor: None,
+            acknowledged: cut.and(self.acknowledged).map(Into::into),
         }
     }
 }
@@ -38,8 +40,12 @@ fn with_floor(
         let collected = store.collected(slot, Copy::Live);
         let cut = open(collected)?;
         if store.collected(slot, Copy::Live) == collected {
-            let fork = None;
-            return Ok((cut, Header { fork, collected }));
+            let header = Header {
+                fork: None,
+                acknowledged: None,
+                collected,
+            };
+            return Ok((cut, header));
         }
     }
 }
@@ -71,13 +77,21 @@ pub(super) fn tail(store: &dyn RangeStore, request: &v1::TailRequest) -> Opened 
     }
     let from = request.from.map(Position::from);
     let held = store.watermark(slot, Copy::Live)?.held;
-    // A tail from a future term asks only for the floor.
+    let acknowledged = store.acknowledged(slot);
+    // A tail from a future term asks only for the header.
     let (cut, header) = match from.map(|at| at.reign) > held.map(|at| at.reign) {
         true => above(store, slot, from)?,
         false => lacking(store, slot, from)?,
     };
     let fork = store.fork(slot)?;
-    Ok((cut, Header { fork, ..header }))
+    Ok((
+        cut,
+        Header {
+            fork,
+            acknowledged,
+            ..header
+        },
+    ))
 }
 
 /// A replica's response to `FencedTail`.

@@ -26,6 +26,8 @@ pub struct Finish {
     pub completes: bool,
     /// The source's collection floor, to apply after the records.
     pub collected: Option<Position>,
+    /// The source's [`RangeStore::acknowledged`] position. Records above it may be on too few replicas.
+    pub acknowledged: Option<Position>,
 }
 
 /// Receives the result of [`RangeStore::finish`], on any thread. Does not block.
@@ -124,6 +126,7 @@ pub trait RangeStore: Send + Sync + 'static {
             through,
             completes,
             collected,
+            ..
         } = finish;
         let stored = match copy {
             Copy::Staging(session) if completes => {
@@ -229,11 +232,16 @@ pub trait RangeStore: Send + Sync + 'static {
     /// It must not block, or be above `watermark`. Tails begin there.
     ///
     /// It is lower if the replica has kept or received a former owner's unacknowledged records, which the
-    /// owner of the watermark's term may never have had. The default suits only a store that gives such
-    /// a record a new position before it lets a read return it.
-    fn common_position(&self, slot: Slot, copy: Copy, watermark: Position) -> Position {
-        let _ = (slot, copy);
-        watermark
+    /// owner of the watermark's term may never have had. That can be so if the replica's own watermark was
+    /// never in that term, or if it has stored a record of an older term than its watermark's.
+    /// [`Position::default`] is always safe, and costs a transfer of the whole slot.
+    fn common_position(&self, slot: Slot, copy: Copy, watermark: Position) -> Position;
+
+    /// The position up to which this owner knows that a write quorum has its live replica's records. Replicas
+    /// receive it as [`Finish::acknowledged`]. With `None`, a new owner must doubt every record that it has
+    /// copied. Must not block.
+    fn acknowledged(&self, _slot: Slot) -> Option<Position> {
+        None
     }
 
     /// Returns a key's newest record in a replica, which may be a tombstone.
@@ -272,6 +280,19 @@ pub trait RangeStore: Send + Sync + 'static {
     /// # Errors
     /// [`StoreError::Missing`] if there is no such replica.
     fn give_up(&self, slot: Slot, copy: Copy, strays: Vec<Stray>) -> Result<(), StoreError>;
+
+    /// [`RangeStore::give_up`], and then a [`RangeStore::merge`] of no records with `through`, as one atomic call.
+    /// Otherwise a crash could leave the old watermark, which covers the discarded records.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`] if there is no such replica.
+    fn give_up_through(
+        &self,
+        slot: Slot,
+        copy: Copy,
+        strays: Vec<Stray>,
+        through: Position,
+    ) -> Result<(), StoreError>;
 
     /// Splits every slot in two. Each live and retained replica of slot s becomes replicas of slots 2s
     /// and 2s + 1 with the same attempt, watermark and fork, and `slot_of` assigns each record to one of

@@ -244,6 +244,7 @@ impl Heir<'_> {
                 through,
                 completes: false,
                 collected,
+                acknowledged: None,
             };
             shared.store.finish(finish, ()).await?;
         }

@@ -406,6 +406,9 @@ impl Shared {
             through: outcome.cut,
             completes: true,
             collected: outcome.collected,
+            acknowledged: self
+                .acknowledged_for_copy(slot, session, outcome.cut)
+                .await?,
         };
         self.store.finish(finish, ()).await?;
         Ok(Some(outcome))

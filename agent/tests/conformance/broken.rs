@@ -328,6 +328,30 @@ impl RangeStore for Broken {
         self.store().give_up(slot, copy, strays)
     }
 
+    fn give_up_through(
+        &self,
+        slot: Slot,
+        copy: Copy,
+        strays: Vec<Stray>,
+        through: Position,
+    ) -> Result<(), StoreError> {
+        match self.spend(self.has(Bug::GivesUpBeforeTheWatermark))? {
+            Persisted::All if self.has(Bug::GivesUpWithoutTheWatermark) => {
+                self.store().give_up(slot, copy, strays)
+            }
+            Persisted::All => self.store().give_up_through(slot, copy, strays, through),
+            Persisted::Half => self.store().give_up(slot, copy, strays).and(Err(off())),
+            Persisted::Unnoticed => Ok(()),
+        }
+    }
+
+    fn common_position(&self, slot: Slot, copy: Copy, watermark: Position) -> Position {
+        match self.has(Bug::TrustsEveryWatermark) {
+            true => watermark,
+            false => self.store().common_position(slot, copy, watermark),
+        }
+    }
+
     fn read_cut(&self, slot: Slot) -> Result<Cut, StoreError> {
         self.tail(slot, None)
     }

@@ -135,6 +135,19 @@ async fn a_failover_keeps_acknowledged_writes_and_discards_divergent_records() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watermark_never_covers_a_discarded_record() {
+    let ring = three().await;
+    let owner = ring.node("a");
+    owner.store.assign(SLOT, "stray".into(), Some("1".into()));
+    // The repair's last call fails, as if the node had crashed before it.
+    owner.store.break_slot(Some(SLOT));
+    let term = Epoch(ring.fail_over(1, "b", "g").await);
+    eventually("the discard", || value(owner, "stray").is_none()).await;
+    let held = || annulus_agent::RangeStore::last_position(&*owner.store, SLOT).unwrap();
+    eventually("NO-LOST-WRITE: the new term", || held().reign == term).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_that_a_deposed_owner_stores_late_is_discarded_too() {
     let ring = three().await;
     let (owner, successor) = (ring.node("a"), ring.node("b"));

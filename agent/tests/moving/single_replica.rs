@@ -47,10 +47,11 @@ async fn damaged_records_stop_the_slot() {
     let ring = filled().await;
     lose_a_record(&ring.node("a").store, annulus_agent::Copy::Live);
     stops_until_accepted(&ring, "stopped serving slot 0").await;
-    let is_lost = |one: &Reported| {
-        one.problem
+    let is_lost = |report: &Reported| {
+        report
+            .problem
             .as_ref()
-            .is_some_and(|it| it.data_loss.is_some())
+            .is_some_and(|problem| problem.data_loss.is_some())
     };
     ring.leader.until("a", "the loss", is_lost).await;
 }

@@ -1,7 +1,7 @@
 //! An in-memory store that keeps every version, so that it can compute a digest at any cut.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering},
@@ -25,6 +25,8 @@ struct Area {
     floor: Option<Position>,
     watermark: Option<Position>,
     fork: Option<Position>,
+    /// The terms that the watermark has been in, without those in which a record of an older term arrived.
+    shared_terms: BTreeSet<Epoch>,
     attempt: u32,
     complete: bool,
     cursor: Option<CopyCursor>,
@@ -43,6 +45,10 @@ impl Area {
     }
 
     fn insert(&mut self, record: Record) {
+        if !self.versions.contains_key(&record.version) {
+            self.shared_terms
+                .retain(|term| *term <= record.version.reign);
+        }
         let row = (record.key.clone(), record.value);
         if let Some((key, value)) = self.versions.insert(record.version, row)
             && key != record.key
@@ -52,6 +58,10 @@ impl Area {
     }
 
     fn advance(&mut self, through: Option<Position>) {
+        let term = |at: Option<Position>| at.map(|at| at.reign);
+        if term(through) > term(self.watermark) {
+            self.shared_terms.extend(term(through));
+        }
         self.watermark = self.watermark.max(through);
         while let Some(held) = self.watermark {
             let next = Position::new(held.reign, held.seq + 1);
@@ -645,6 +655,28 @@ impl RangeStore for MemoryStore {
             }
             Ok(())
         })
+    }
+
+    fn give_up_through(
+        &self,
+        slot: Slot,
+        copy: Copy,
+        strays: Vec<Stray>,
+        through: Position,
+    ) -> Result<(), StoreError> {
+        self.give_up(slot, copy, strays)?;
+        self.with(slot, copy, |area| {
+            area.advance(Some(through));
+            Ok(())
+        })
+    }
+
+    fn common_position(&self, slot: Slot, copy: Copy, watermark: Position) -> Position {
+        let areas = self.areas();
+        match areas.get(&(slot, copy)) {
+            Some(area) if !area.shared_terms.contains(&watermark.reign) => Position::default(),
+            _ => watermark,
+        }
     }
 
     fn promote(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError> {

@@ -33,6 +33,7 @@ fn start(
         through: at(1, 5),
         completes,
         collected: None,
+        acknowledged: None,
     };
     store.finish(finish, Box::new(move |result| drop(done.send(result))));
     outcome

@@ -197,6 +197,8 @@ pub const CHECKS: &[Check] = &[
      unsupported", divergent::records_of_all),
     check("fork_is_what_was_raised", "fork returns the watermark that begin_reign raised, or None if unsupported", divergent::fork_is_what_was_raised),
     check("strays_alone_are_given_up", "give_up removes exactly the given versions and stores the given replacements", divergent::discards_only_given_versions),
+    check("strays_go_with_the_watermark", "give_up_through discards the given records and raises the watermark", divergent::discards_and_enters_term),
+    check("common_position_covers_revivals", "common_position is below each record that the peer's term may have lacked", divergent::common_position_covers_revivals),
     check("split_deals_out", "a split moves each record and tombstone to its key's half and deletes staging replicas", splits::distributes_records),
     check("split_is_of_every_copy", "retained replicas are split as live ones are", splits::of_every_copy),
     check("split_only_once", "a split into the current number of slots does nothing, even after a crash", splits::only_once),

@@ -117,6 +117,14 @@ pub(super) const SCENARIO: &[Call] = &[
     volatile("begin_reign of an incoming replica", |store| {
         store.begin_reign(&[(Slot(2), Epoch(5)), (Slot(3), Epoch(5))])
     }),
+    call("give_up_through", |store| {
+        let stray = Stray {
+            key: Bytes::from_static(b"a"),
+            version: at(1, 1),
+            instead: None,
+        };
+        store.give_up_through(Slot(2), Copy::Live, vec![stray], at(6, 0))
+    }),
     call("demote", |store| store.demote(GAIN, &[Slot(2), Slot(3)])),
     call("promote again", |store| {
         store.promote(GAIN, &[Slot(2), Slot(3)])

@@ -48,6 +48,22 @@ impl Area {
         }
     }
 
+    /// A replica without an acknowledged position is a copy that a write quorum holds. Call this before its
+    /// watermark rises, because the records that follow are in doubt.
+    pub fn pin_acknowledged(&mut self) {
+        self.acknowledged = self.acknowledged.or(self.held);
+    }
+
+    /// See [`annulus_agent::RangeStore::acknowledged`].
+    pub fn confirmed(&self) -> Option<Position> {
+        if self.began_with_unreached_position() {
+            return Some(Position::default());
+        }
+        let known = self.acknowledged.or(self.held)?;
+        let revived = self.lineage.revived;
+        Some(revived.map_or(known, |(lowest, _)| known.min(just_before(lowest))))
+    }
+
     /// Notes a newly stored record, if it is a revived one.
     pub fn note_revival(&mut self, version: Position) {
         if self.held.is_some_and(|held| version.reign < held.reign) {

@@ -217,6 +217,7 @@ impl<'a> Batch<'a> {
         merge
             .records
             .retain(|record| Some(record.version) > collected);
+        self.touch(id).pin_acknowledged();
         let cut = (merge.cursor.as_ref().map(|cursor| cursor.cut))
             .or(merge.through.filter(|_| merge.completes));
         let old = cut.map(|cut| self.touch(id).settled_before(cut, INDEXED_BEFORE_CUT));
@@ -376,6 +377,21 @@ impl<'a> Batch<'a> {
         self.unindex(id, &row_key, body);
         self.changes.insert(row_key, None);
         Ok(true)
+    }
+
+    /// As [`Self::replace_divergent`], and raises the watermark to `through`.
+    pub fn replace_divergent_through(
+        &mut self,
+        slot: Slot,
+        copy: Copy,
+        divergent: &[Stray],
+        through: Position,
+    ) -> Result<(), Fault> {
+        let id = self.find(slot, copy)?;
+        self.touch(id).pin_acknowledged();
+        self.replace_divergent(slot, copy, divergent)?;
+        self.jump(id, through);
+        Ok(())
     }
 
     /// Deletes a former owner's divergent records, and stores the new owner's versions in their place.

@@ -135,7 +135,7 @@ impl RangeStore for Store {
             records: finish.records,
             through: Some(finish.through),
             completes: finish.completes,
-            acknowledged: None,
+            acknowledged: finish.acknowledged.map(|at| (finish.through.reign, at)),
             collected: finish.collected,
             cursor: None,
         };
@@ -186,6 +186,13 @@ impl RangeStore for Store {
         area.map_or(watermark, |area| area.common_position(watermark))
     }
 
+    fn acknowledged(&self, slot: Slot) -> Option<Position> {
+        self.shared()
+            .catalog()
+            .replica(slot, Copy::Live)?
+            .confirmed()
+    }
+
     fn find(&self, slot: Slot, copy: Copy, key: &[u8]) -> Result<Option<Record>, StoreError> {
         self.get_of(slot, copy, key)
     }
@@ -205,6 +212,16 @@ impl RangeStore for Store {
 
     fn give_up(&self, slot: Slot, copy: Copy, strays: Vec<Stray>) -> Result<(), StoreError> {
         self.execute(move |batch| batch.replace_divergent(slot, copy, &strays))
+    }
+
+    fn give_up_through(
+        &self,
+        slot: Slot,
+        copy: Copy,
+        strays: Vec<Stray>,
+        through: Position,
+    ) -> Result<(), StoreError> {
+        self.execute(move |batch| batch.replace_divergent_through(slot, copy, &strays, through))
     }
 
     fn promote(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError> {

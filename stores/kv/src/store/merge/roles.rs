@@ -85,8 +85,7 @@ impl Batch<'_> {
             let area = self.touch(id);
             if area.held.is_none_or(|held| held < begin) {
                 area.fork = area.held;
-                // A copy has no position, and only the tails that it has merged since are in doubt.
-                area.acknowledged = area.acknowledged.or(area.held);
+                area.pin_acknowledged();
             }
             self.jump(id, begin);
         }

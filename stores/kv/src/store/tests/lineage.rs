@@ -74,11 +74,14 @@ async fn a_successor_doubts_a_revived_record_but_not_the_acknowledged_ones_after
 
 #[tokio::test]
 async fn a_copy_that_takes_over_doubts_the_tails_that_it_has_merged() {
-    let (_dir, store) = live();
+    let (_dir, store) = open();
+    store.open_live(&[SLOT]).unwrap();
     let copied = vec![put("copied", at(1, 1), "v")];
-    store.merge(SLOT, Copy::Live, copied, None).unwrap();
-    let tail = vec![put("fetched", at(2, 1), "v")];
+    store
+        .merge(SLOT, Copy::Live, copied, Some(at(1, 1)))
+        .unwrap();
+    let tail = vec![put("next", at(1, 2), "v"), put("fetched", at(2, 1), "v")];
     store.merge(SLOT, Copy::Live, tail, None).unwrap();
     store.begin_reign(&[(SLOT, Epoch(3))]).unwrap();
-    assert_eq!(unconfirmed_keys(&store).await, ["fetched"]);
+    assert_eq!(unconfirmed_keys(&store).await, ["next", "fetched"]);
 }
