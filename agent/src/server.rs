@@ -18,22 +18,12 @@ use tokio::{
     task::JoinHandle,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tonic::{
-    service::RoutesBuilder,
-    transport::server::{Connected, Server, TcpIncoming},
-};
+use tonic::{service::RoutesBuilder, transport::server::Connected};
 
 use crate::{
     Agent, AgentConfig, AgentError, HandOver, RangeStore,
     types::{config::check_listener, sync::lock},
 };
-
-/// Concurrent calls on one connection. Further calls wait.
-const MAX_STREAMS: u32 = 1_024;
-/// The interval and timeout of HTTP/2 pings.
-const KEEPALIVE: Duration = Duration::from_secs(10);
-/// How long open calls may delay a shutdown.
-const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why [`NodeServer::bind`] failed.
 #[derive(Debug, thiserror::Error)]
@@ -161,9 +151,9 @@ impl NodeServer {
             tracing::error!("{reason}");
             return self.fail_on(std::future::ready(reason));
         }
-        // A response is several small packets, and Nagle's algorithm would delay each one.
-        let sockets = TcpIncoming::from(listener).with_nodelay(Some(true));
-        let incoming = self.gate.incoming(annulus_daemon::limited(sockets));
+        let incoming = self
+            .gate
+            .incoming(annulus_daemon::listener::sockets(listener));
         self.serve_incoming(incoming, services, check);
     }
 
@@ -278,24 +268,11 @@ impl Services {
     {
         let routes = self.routes.routes();
         let routes = annulus_proto::grpc::standard(routes, &self.reflected, &self.descriptors);
-        let server = Server::builder()
-            .max_concurrent_streams(MAX_STREAMS)
-            .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE))
-            .initial_stream_window_size(1 << 20)
-            .initial_connection_window_size(4 << 20)
-            .add_routes(gate.routes_with(routes, &self.allowed));
+        let routes = gate.routes_with(routes, &self.allowed);
+        let serving = annulus_daemon::listener::serve(routes, incoming, stop);
         tokio::spawn(async move {
-            tokio::select! {
-                biased;
-                served = server.serve_with_incoming_shutdown(incoming, stop.cancelled()) => {
-                    if let Err(error) = served {
-                        tracing::error!(%error, "server stopped");
-                    }
-                }
-                () = async { stop.cancelled().await; tokio::time::sleep(STOP_TIMEOUT).await } => {
-                    tracing::warn!("requests were still in flight at shutdown");
-                }
+            if let Err(error) = serving.await {
+                tracing::error!(%error, "server stopped");
             }
         })
     }

@@ -6,6 +6,8 @@ mod exposition;
 mod grpc;
 mod health;
 pub mod http;
+pub mod listener;
+pub mod upload;
 
 pub use accept::{Listener, limited};
 pub use health::{Health, Readiness};

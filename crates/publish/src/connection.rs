@@ -2,6 +2,7 @@
 
 use std::{convert::Infallible, future::pending, pin::pin, time::Duration};
 
+use annulus_daemon::listener::MAX_PENDING_RESETS;
 use annulus_proto::convert::grpc_timeout;
 use futures::future::BoxFuture;
 use http::{Request, Response, Version, header::CONTENT_TYPE};
@@ -26,6 +27,9 @@ use crate::silence::{Measured, Silence};
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// How long to wait for the response to a ping.
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// h2 charges up to 256 bytes for each unread frame, and closes the connection at half this window. The requests of
+/// all pending resets must fit.
+const CONNECTION_WINDOW: u32 = 8 << 20;
 /// The same limit as hyper's default for HTTP/2.
 const MAX_HTTP1_HEADER_BYTES: usize = 16 << 10;
 /// The length of the text with which an HTTP/2 client opens a connection.
@@ -74,6 +78,8 @@ impl Services {
             .http2()
             .timer(TokioTimer::new())
             .max_concurrent_streams(self.max_streams)
+            .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
+            .initial_connection_window_size(CONNECTION_WINDOW)
             .max_local_error_reset_streams(None)
             .keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT);

@@ -5,7 +5,6 @@ use std::{
     fmt, io,
     sync::Arc,
     task::{Context, Poll},
-    time::Duration,
 };
 
 use annulus_client::{
@@ -14,33 +13,24 @@ use annulus_client::{
 };
 use annulus_daemon::Health;
 use annulus_security::{Gate, Limits, Mode};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Request, Response};
 use http_body_util::BodyExt as _;
 use prometheus_client::{encoding::text, registry::Registry};
-use tokio::{net::TcpListener, time::sleep};
+use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::{
-    Code, Status,
-    body::Body,
-    server::NamedService,
+    Code, Status, body::Body, codegen::Body as HttpBody, server::NamedService,
     service::RoutesBuilder,
-    transport::{self, server::TcpIncoming},
 };
 use tower::Service;
 
 use crate::{
-    StartError,
+    BoxError, StartError,
     node::{self, CALL, Call, Node},
     wire::shard_server::ShardServer,
 };
-
-/// Concurrent calls on one connection. Further calls wait.
-const MAX_STREAMS: u32 = 1_024;
-/// The interval and timeout of HTTP/2 pings.
-const KEEPALIVE: Duration = Duration::from_secs(10);
-/// How long open calls may delay a shutdown.
-const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A node's gRPC server, from [`Shard::server`](crate::Shard::server).
 ///
@@ -67,10 +57,12 @@ impl Server {
         }
     }
 
-    /// Adds a generated service, behind the node's [`ForwardLayer`].
-    pub fn add_service<S>(mut self, service: S) -> Self
+    /// Adds a generated service, with or without an interceptor, behind the node's [`ForwardLayer`].
+    pub fn add_service<S, B>(mut self, service: S) -> Self
     where
-        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+        S: Service<Request<Body>, Response = Response<B>, Error = Infallible>,
+        B: HttpBody<Data = Bytes> + Send + 'static,
+        B::Error: Into<BoxError>,
         S: NamedService + Clone + Send + Sync + 'static,
         S::Future: Send + 'static,
     {
@@ -124,30 +116,19 @@ impl Server {
         self.routes
             .add_service(ShardServer::new(node::Service(Arc::clone(&self.node))));
 
-        // A response is several small packets, and Nagle's algorithm would delay each one.
-        let sockets = TcpIncoming::from(listener).with_nodelay(Some(true));
-        let serving = transport::Server::builder()
-            .max_concurrent_streams(MAX_STREAMS)
-            .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE))
-            .initial_stream_window_size(1 << 20)
-            // The unread bodies of held requests must leave room for other slots' requests.
-            .initial_connection_window_size(32 << 20)
-            .add_routes(gate.routes_with(self.routes.routes(), &self.services))
-            .serve_with_incoming_shutdown(
-                gate.incoming(annulus_daemon::limited(sockets)),
-                stopping.cancelled(),
-            );
+        let routes = gate.routes_with(self.routes.routes(), &self.services);
+        let incoming = gate.incoming(annulus_daemon::listener::sockets(listener));
+        let serving = annulus_daemon::listener::serve(routes, incoming, stopping.clone());
         let stopped = async {
             stop.await;
             health.begin_stop();
             stopping.cancel();
-            sleep(STOP_TIMEOUT).await;
+            std::future::pending::<Infallible>().await
         };
         tokio::select! {
             served = serving => served.map_err(|error| StartError::Listen(io::Error::other(error))),
             reason = health.failed() => Err(StartError::Listen(io::Error::other(reason))),
-            () = stopped => Ok(()),
+            never = stopped => match never {},
         }
     }
 
@@ -186,9 +167,11 @@ impl<S: NamedService> NamedService for AtMostOnce<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<Request<Body>> for AtMostOnce<S>
+impl<S, B> Service<Request<Body>> for AtMostOnce<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+    S: Service<Request<Body>, Response = Response<B>, Error = Infallible>,
+    B: HttpBody<Data = Bytes> + Send + 'static,
+    B::Error: Into<BoxError>,
     S::Future: Send + 'static,
 {
     type Response = Response<Body>;
@@ -217,7 +200,7 @@ where
                     make_unknown(status);
                 }
             };
-            let mut response = response.await?;
+            let mut response = response.await?.map(Body::new);
             if response.headers().contains_key(Status::GRPC_STATUS) {
                 correct(response.headers_mut());
                 return Ok(response);
