@@ -12,13 +12,13 @@ use tonic::transport::Channel;
 
 use crate::{
     client::Client,
-    dial::{Dial, DialError},
+    dial::{Dial, DialError, STREAM_WINDOW},
     grpc::headers,
     router::Target,
 };
 
 /// The most channels to cache. At this limit the cache is cleared, which forces reconnects.
-const MAX_CHANNELS: usize = 4_096;
+pub(crate) const MAX_CHANNELS: usize = 4_096;
 
 /// The intended recipient of a request. A node that does not match says so, and the caller reconnects.
 #[derive(Clone, Copy, Debug)]
@@ -58,7 +58,7 @@ impl<'a> Addressee<'a> {
         }
     }
 
-    fn label(self, channel: KeptChannel) -> KeptChannel {
+    pub(crate) fn label(self, channel: KeptChannel) -> KeptChannel {
         let cluster = self.cluster.map(|id| format!("{:032x}", id.0));
         [
             (headers::CLUSTER, cluster.as_deref()),
@@ -144,7 +144,7 @@ impl Channels {
 
     fn create(&self, endpoint: &Endpoint) -> Result<KeptChannel, DialError> {
         let (dial, address) = (self.dial.clone(), endpoint.clone());
-        let channel = KeptChannel::new(move || dial.node_channel(&address))?;
+        let channel = KeptChannel::new(move || dial.node_channel(&address, STREAM_WINDOW))?;
         Ok(channel.with_renewal(self.dial.credentials().cloned()))
     }
 

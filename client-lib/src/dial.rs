@@ -2,6 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use annulus_daemon::listener::CONNECTION_WINDOW;
 use annulus_proto::v1;
 use annulus_ring::{Endpoint, RingName};
 use annulus_security::{Expect, Mode, Tls};
@@ -10,6 +11,9 @@ use tonic::transport::{self, Channel};
 
 /// Extra connection time for TLS, because a server may be busy with many clients' handshakes at once.
 const HANDSHAKE_ALLOWANCE: Duration = Duration::from_secs(5);
+
+/// Snapshots and copied slots are megabytes in size. The default window would cost a round trip for every 64 KiB.
+pub(crate) const STREAM_WINDOW: u32 = 1 << 20;
 
 /// Timeouts of one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -174,11 +178,13 @@ impl Dial {
         }
     }
 
-    pub(crate) fn node_channel(&self, endpoint: &Endpoint) -> Result<Channel, DialError> {
-        // A throttled copy keeps its stream's window full for minutes. Four of them would fill the default
-        // window of the connection, and short calls to the same node would wait behind them.
+    pub(crate) fn node_channel(
+        &self,
+        endpoint: &Endpoint,
+        stream_window: u32,
+    ) -> Result<Channel, DialError> {
         let address = self.address(endpoint)?;
-        let address = address.initial_connection_window_size(32 << 20);
+        let address = address.initial_stream_window_size(stream_window);
         self.connect(endpoint, address, Expect::Node)
     }
 
@@ -247,10 +253,11 @@ impl Dial {
             .keep_alive_timeout(settings.keepalive_timeout)
             .keep_alive_while_idle(true)
             .tcp_nodelay(true)
-            // Snapshots and copied slots are megabytes in size. The default window would cost a round
-            // trip for every 64 KiB.
-            .initial_stream_window_size(1 << 20)
-            .initial_connection_window_size(4 << 20);
+            // h2 counts each late response to a canceled call as an error, and by default closes the connection
+            // after 1,024.
+            .http2_max_local_error_reset_streams(None)
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW);
         Ok(address)
     }
 }

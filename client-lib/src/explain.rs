@@ -29,7 +29,8 @@ pub fn status(status: &Status) -> String {
     }
 }
 
-/// Whether the request was certainly not sent, because no connection was established.
+/// Whether the request certainly did not reach the peer's service: no connection was established, the connection
+/// closed before the request left, or the peer excluded it with `GOAWAY` or `REFUSED_STREAM`.
 #[must_use]
 pub fn never_sent(error: &(dyn Error + 'static)) -> bool {
     let mut cause = Some(error);
@@ -40,13 +41,25 @@ pub fn never_sent(error: &(dyn Error + 'static)) -> bool {
         let timed_out = error
             .downcast_ref::<io::Error>()
             .is_some_and(|error| error.kind() == io::ErrorKind::TimedOut);
-        if error.is::<ConnectError>() || (under_transport && timed_out) {
+        if error.is::<ConnectError>() || (under_transport && timed_out) || is_excluded(error) {
             return true;
         }
         under_transport = error.is::<transport::Error>();
         cause = error.source();
     }
     false
+}
+
+fn is_excluded(error: &(dyn Error + 'static)) -> bool {
+    if let Some(error) = error.downcast_ref::<hyper::Error>() {
+        // hyper cancels only the requests that are still in its queue.
+        return error.is_canceled();
+    }
+    // h2 reports the peer's GOAWAY only to streams above the last one that the peer has accepted.
+    error.downcast_ref::<h2::Error>().is_some_and(|error| {
+        error.is_remote()
+            && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM))
+    })
 }
 
 /// Whether the peer refused the caller's identity. It did not run the request.

@@ -23,6 +23,7 @@ use std::{
     time::Duration,
 };
 
+use annulus_daemon::listener::{MAX_METADATA_BYTES, metadata_bytes};
 use annulus_ring::{Epoch, NodeId};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -31,7 +32,7 @@ use tonic::{Code, Status, body::Body, metadata::MetadataMap};
 use tower::Service;
 
 use crate::{
-    channels::{Addressee, Channels},
+    channels::Addressee,
     deadline::Deadline,
     dial::Dial,
     error::Error,
@@ -44,12 +45,16 @@ mod layer;
 #[doc(hidden)]
 pub mod node;
 mod ownership;
+mod pool;
 
+pub use annulus_daemon::listener::server;
 pub use annulus_ring::forward::MAX_HOPS;
 pub use caller::original_caller;
 pub use held::{Held, MAX_REQUEST_BYTES};
 pub use layer::{Forward, ForwardLayer, ForwardStats};
 pub use ownership::{Ownership, SlotRecord};
+pub use pool::MAX_OPEN_STREAMS;
+use pool::Pool;
 
 /// Names of the routing headers.
 pub mod headers {
@@ -69,6 +74,9 @@ pub mod headers {
     pub const HOPS: &str = "annulus-hops";
     /// Request header: the key, in base64 like all binary metadata.
     pub const KEY: &str = "annulus-key-bin";
+    /// Header of a request without a deadline: how long the caller waits for the response to begin, in the form of
+    /// `grpc-timeout`. A node that holds the request must refuse it before then.
+    pub const WAIT: &str = "annulus-wait";
     /// Rejection header: `stale`, `behind`, `sealed`, `not-owner` or `unavailable`. The request was not
     /// applied.
     pub const REFUSED: &str = "annulus-refused";
@@ -118,17 +126,22 @@ impl RouteBy {
 ///
 /// Requests are stamped with the client's epoch and retried if a node reports that the slot has moved.
 /// Each request is therefore buffered, and must be a single message of at most [`MAX_REQUEST_BYTES`].
-/// Responses may stream.
+/// Responses may stream, up to [`MAX_OPEN_STREAMS`]. Without a deadline, a response must begin within 5 s, and may
+/// then last indefinitely. The key, in base64, and the metadata may have 15 KiB together; a request with more fails with
+/// `INVALID_ARGUMENT`, and is not sent.
 ///
 /// A request that already has the stamp of the same ring and key is being passed on, and gains one hop. Above
 /// four hops it fails with `FAILED_PRECONDITION`, which ends a loop between nodes with different snapshots.
 #[derive(Clone, Debug)]
 pub struct RingChannel {
     router: Router,
-    channels: Channels,
+    pool: Pool,
 }
 
-/// The timeout of a request without a `grpc-timeout` header.
+const TIMEOUT: &str = "grpc-timeout";
+/// The limit on a request's key and metadata. The rest of a node's limit is for the routing headers.
+const MAX_CALLER_METADATA_BYTES: usize = MAX_METADATA_BYTES - (1 << 10);
+/// How long a request without a deadline waits for its response to begin.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most hops of a request that services pass on themselves.
 const MAX_PASSED_HOPS: u8 = 4;
@@ -144,7 +157,7 @@ impl RingChannel {
     #[must_use]
     pub fn with_dial(router: Router, dial: Dial) -> Self {
         Self {
-            channels: Channels::new(router.client().node_dial(dial)),
+            pool: Pool::new(router.client().node_dial(dial)),
             router,
         }
     }
@@ -155,14 +168,21 @@ impl RingChannel {
                 "the request has no routing key; add a RouteBy to its extensions",
             )
         })?;
-        let deadline = node::deadline(request.headers()).unwrap_or(DEFAULT_TIMEOUT.into());
+        // A `grpc-timeout` would also end a stream, so only a caller's own deadline becomes one.
+        let (deadline, timeout_header) = match node::deadline(request.headers()) {
+            Some(deadline) => (deadline, TIMEOUT),
+            None => (DEFAULT_TIMEOUT.into(), headers::WAIT),
+        };
         let hops = self.next_hop(request.headers(), &key)?;
         // A node that passes its caller's metadata on must not vouch for a name that the caller chose.
         request.headers_mut().remove(headers::ORIGINAL_CALLER);
+        set_key(request.headers_mut(), &key)?;
         let request = Held::take(request).await?;
         let answer = self.router.call_as(kind, &key, deadline, |mut target| {
             target.stamp.hops = target.stamp.hops.max(hops);
-            self.attempt(target, &key, request.clone())
+            let mut request = request.clone();
+            stamp(request.headers_mut(), &target, timeout_header);
+            self.attempt(target, request)
         });
         answer.await.map_err(|error| status(&error))
     }
@@ -187,31 +207,25 @@ impl RingChannel {
         })
     }
 
-    fn attempt(
+    async fn attempt(
         &self,
         target: Target,
-        key: &Bytes,
-        mut request: Held,
-    ) -> impl Future<Output = Result<http::Response<Body>, CallError>> + Send + use<> {
-        stamp(&mut request, &target, key);
-        let client = self.router.client().clone();
-        let addressee = Addressee::of(&client, &target);
-        let channel = self.channels.addressed(&target.endpoint, addressee);
-        async move {
-            let channel = channel.map_err(|error| CallError::Unavailable(error.into()))?;
-            let answer = request.send_over(channel).await?;
-            if let Some(refused) = refusal(answer.headers()) {
-                return Err(refused);
-            }
-            // A node with a newer epoch forwarded the request. Refresh, so that the next one goes
-            // directly.
-            if let Some(epoch) = epoch(answer.headers())
-                && epoch > target.stamp.epoch
-            {
-                client.refresh(target.stamp.epoch);
-            }
-            Ok(answer)
+        request: Held,
+    ) -> Result<http::Response<Body>, CallError> {
+        let client = self.router.client();
+        let addressee = Addressee::of(client, &target);
+        let sent = request.send_through(&self.pool, &target.endpoint, addressee, target.deadline);
+        let answer = sent.await?;
+        if let Some(refused) = refusal(answer.headers()) {
+            return Err(refused);
         }
+        // A node with a newer epoch forwarded the request. Refresh, so that the next one goes directly.
+        if let Some(epoch) = epoch(answer.headers())
+            && epoch > target.stamp.epoch
+        {
+            client.refresh(target.stamp.epoch);
+        }
+        Ok(answer)
     }
 }
 
@@ -229,16 +243,23 @@ impl Service<http::Request<Body>> for RingChannel {
     }
 }
 
-fn stamp(request: &mut Held, target: &Target, key: &Bytes) {
+fn stamp(headers: &mut HeaderMap, target: &Target, timeout_header: &'static str) {
     // Send the remaining time, not the original timeout, so that the node stops when the caller does.
-    request.allow(Deadline::from(target.deadline).left());
-    let headers = request.headers_mut();
+    set_timeout(
+        headers,
+        timeout_header,
+        Deadline::from(target.deadline).left(),
+    );
     let number = |number: u64| HeaderValue::from(number);
     headers.insert(headers::GENERATION, number(target.stamp.generation.0));
     headers.insert(headers::EPOCH, number(target.stamp.epoch.0));
     headers.insert(headers::HOPS, number(target.stamp.hops.into()));
     let ring = HeaderValue::from_str(target.stamp.ring.as_str());
     headers.insert(headers::RING, ring.expect("names are plain text"));
+}
+
+/// Adds the key, unless the headers become too large. Far larger ones would close the connection for all its calls.
+fn set_key(headers: &mut HeaderMap, key: &[u8]) -> Result<(), Status> {
     // Let tonic encode the binary metadata.
     let mut metadata = MetadataMap::new();
     metadata.insert_bin(
@@ -246,9 +267,18 @@ fn stamp(request: &mut Held, target: &Target, key: &Bytes) {
         tonic::metadata::MetadataValue::from_bytes(key),
     );
     headers.extend(metadata.into_headers());
+    let bytes = metadata_bytes(headers);
+    if bytes > MAX_CALLER_METADATA_BYTES {
+        return Err(Status::invalid_argument(format!(
+            "the routing key of {} bytes and the metadata need {bytes} bytes of headers, and the limit is \
+             {MAX_CALLER_METADATA_BYTES}; route by a shorter key, such as the hash tag, or send less metadata",
+            key.len()
+        )));
+    }
+    Ok(())
 }
 
-fn set_timeout(request: &mut HeaderMap, left: Duration) {
+fn set_timeout(request: &mut HeaderMap, name: &'static str, left: Duration) {
     // gRPC allows at most eight digits.
     const MAX_VALUE: u64 = 99_999_999;
     let timeout = match u64::try_from(left.as_millis()) {
@@ -256,7 +286,7 @@ fn set_timeout(request: &mut HeaderMap, left: Duration) {
         _ => format!("{}S", left.as_secs().min(MAX_VALUE)),
     };
     let timeout = HeaderValue::from_str(&timeout).expect("digits are plain text");
-    request.insert("grpc-timeout", timeout);
+    request.insert(name, timeout);
 }
 
 /// Returns the node's epoch from the response headers, if present.
@@ -325,7 +355,7 @@ mod tests {
             .await
             .unwrap();
         for left in [Duration::from_millis(250), Duration::MAX] {
-            stamp(&mut sent, &target(left), &Bytes::new());
+            stamp(sent.headers_mut(), &target(left), TIMEOUT);
             let header = sent.headers_mut()["grpc-timeout"].to_str().unwrap();
             assert!(header.len() <= 9, "{header}");
             assert!(grpc_timeout(header).unwrap() <= left, "{header}");

@@ -100,6 +100,18 @@ pub enum CallError {
     Failed(BoxError),
 }
 
+/// Why a [`RingChannel`](crate::grpc::RingChannel) could not send an attempt. It repeats such attempts until the
+/// deadline, so that a request outlasts its node's restart.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub(crate) struct Unsent(BoxError);
+
+impl Unsent {
+    pub(crate) fn error(cause: impl Into<BoxError>) -> CallError {
+        CallError::Unavailable(Box::new(Self(cause.into())))
+    }
+}
+
 /// Which of a key's replicas may serve a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Reach {
@@ -143,7 +155,8 @@ pub struct CallKind {
 #[derive(Clone, Debug)]
 pub struct RouterConfig {
     /// Maximum attempts per request. Default 8. Raise it for long deadlines, at the cost of more load on
-    /// rejecting nodes.
+    /// rejecting nodes. A [`RingChannel`](crate::grpc::RingChannel) does not count the earlier attempts that it
+    /// could not send.
     pub max_tries: NonZeroU32,
     /// Initial and maximum backoff between attempts. Default 10 ms and 500 ms.
     pub pause: (Duration, Duration),
@@ -280,7 +293,8 @@ impl Router {
     /// runs out of attempts or reaches the deadline.
     ///
     /// An attempt of an idempotent request times out early enough to try the other eligible replicas.
-    /// Other attempts run until the deadline. A timed-out attempt counts as [`CallError::Unknown`].
+    /// Other attempts run until the deadline. A timed-out attempt counts as [`CallError::Unknown`], so no retry
+    /// starts in the last tenth of the time, or the last 100 ms if that is shorter.
     ///
     /// # Errors
     /// - [`Error::Lookup`] if the key has no route.

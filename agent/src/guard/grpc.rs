@@ -14,7 +14,7 @@
 //!     _ => Intent::Write,
 //! };
 //! let service = Guarded::new(GreeterServer::new(greeter), guard, intent);
-//! tonic::transport::Server::builder().add_service(service);
+//! annulus_client::grpc::server().add_service(service);
 //! # }
 //! ```
 //!
@@ -29,12 +29,13 @@ use std::{
 };
 
 use annulus_client::{
-    Addressee, CallError, Channels, Deadline, Dial,
+    Addressee, CallError, Deadline, Dial,
     grpc::{
         headers,
-        node::{self, Hop},
+        node::{self, Hop, Pool},
     },
 };
+use annulus_daemon::upload::fail_on_cancel;
 use annulus_ring::{Epoch, Generation, Lookup, admission::Reason};
 use futures::future::BoxFuture;
 use http::{HeaderMap, Request, Response};
@@ -56,8 +57,8 @@ pub struct Guarded<S> {
     inner: S,
     guard: EpochGuard,
     intent: IntentOf,
-    /// Channels to the other nodes, if forwarding is enabled.
-    others: Option<Channels>,
+    /// Connections to the other nodes, if forwarding is enabled.
+    others: Option<Pool>,
 }
 
 impl<S> Guarded<S> {
@@ -78,7 +79,7 @@ impl<S> Guarded<S> {
     /// the owner's handler then finds the client with [`annulus_client::grpc::original_caller`].
     #[must_use]
     pub fn forwarding(mut self, dial: Dial) -> Self {
-        self.others = Some(Channels::new(dial.for_nodes(&self.guard.view().ring)));
+        self.others = Some(Pool::new(dial.for_nodes(&self.guard.view().ring)));
         self
     }
 }
@@ -107,7 +108,8 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let mut request = request.map(fail_on_cancel);
         // Use the instance that `poll_ready` prepared, and keep a clone for the next call.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
@@ -149,7 +151,7 @@ where
 /// Forwards the request to the owner. `None` means that nothing changed and the rejection stands.
 async fn pass_on(
     guard: &EpochGuard,
-    others: &Channels,
+    others: &Pool,
     key: &[u8],
     request: Request<Body>,
     intent: Intent,

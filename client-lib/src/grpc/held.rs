@@ -1,11 +1,22 @@
 //! A request buffered in memory, so that it can be retried.
 
-use std::time::Duration;
+use std::{
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll},
+    time::Duration,
+};
 
+use annulus_ring::Endpoint;
 use annulus_security::KeptChannel;
 use bytes::Bytes;
 use http::{HeaderMap, request::Parts};
+use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt as _, Full, Limited};
+use tokio::time::{Instant, sleep_until};
 use tonic::{
     Status,
     body::Body,
@@ -13,7 +24,11 @@ use tonic::{
 };
 use tower::{Service, ServiceExt as _};
 
-use crate::router::CallError;
+use super::pool::Pool;
+use crate::{
+    channels::Addressee,
+    router::{CallError, Unsent},
+};
 
 /// The maximum request size. Larger requests are rejected before sending.
 pub const MAX_REQUEST_BYTES: usize = 4 << 20;
@@ -48,7 +63,7 @@ impl Held {
 
     /// Sets the `grpc-timeout` header to `left`.
     pub fn allow(&mut self, left: Duration) {
-        super::set_timeout(self.headers_mut(), left);
+        super::set_timeout(self.headers_mut(), super::TIMEOUT, left);
     }
 
     /// Sends the request over `channel`.
@@ -67,6 +82,34 @@ impl Held {
         self.call(channel).await
     }
 
+    /// Sends the request through `pool`. If it still waits for a connection at `deadline`, it is [`Unsent`].
+    pub(super) async fn send_through(
+        self,
+        pool: &Pool,
+        endpoint: &Endpoint,
+        addressee: Addressee<'_>,
+        deadline: Instant,
+    ) -> Result<http::Response<Body>, CallError> {
+        // Without a message, the headers are the whole request, and there is no telling when they leave.
+        let is_claimed = Arc::new(AtomicBool::new(self.body.is_empty()));
+        let message = Withdrawable {
+            message: self.body,
+            is_claimed: Arc::clone(&is_claimed),
+        };
+        let request = http::Request::from_parts(self.parts, Body::new(message));
+        let sent = tokio::select! {
+            biased;
+            sent = pool.send(endpoint, addressee, request) => sent,
+            () = sleep_until(deadline) => Err(CallError::Unknown("the attempt timed out".into())),
+        };
+        sent.map_err(|error| match error {
+            CallError::Unknown(cause) if !is_claimed.swap(true, Ordering::Relaxed) => {
+                Unsent::error(cause)
+            }
+            error => error,
+        })
+    }
+
     async fn call<S>(self, mut channel: S) -> Result<http::Response<Body>, CallError>
     where
         S: Service<http::Request<Body>, Response = http::Response<Body>, Error = transport::Error>,
@@ -80,5 +123,37 @@ impl Held {
                 CallError::Unknown(error.into())
             }
         })
+    }
+}
+
+/// A request's message. Either the connection claims it, to send it, or the caller does, to be sure that it never is.
+struct Withdrawable {
+    message: Bytes,
+    is_claimed: Arc<AtomicBool>,
+}
+
+impl http_body::Body for Withdrawable {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if self.message.is_empty() {
+            return Poll::Ready(None);
+        }
+        if self.is_claimed.swap(true, Ordering::Relaxed) {
+            return Poll::Ready(Some(Err(Status::aborted("the request was withdrawn"))));
+        }
+        Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.message)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.message.is_empty()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.message.len() as u64)
     }
 }

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use annulus_daemon::upload::fail_on_cancel;
 use annulus_proto::grpc::working_time;
 use annulus_ring::{Endpoint, Epoch, Generation, Lookup, NodeId, admission::Reason};
 use futures::future::BoxFuture;
@@ -18,12 +19,12 @@ use tonic::{Status, body::Body, server::NamedService};
 use tower::{Layer, Service};
 
 use super::{
-    DEFAULT_TIMEOUT, headers,
-    node::{self, Hop},
+    DEFAULT_TIMEOUT, TIMEOUT, headers,
+    node::{self, Hop, Pool},
     ownership::{KnownOwner, Ownership, SlotRecord, version},
     set_timeout,
 };
-use crate::{Addressee, CallError, Channels, Client, Deadline, Dial};
+use crate::{Addressee, CallError, Client, Deadline, Dial};
 
 /// Limits the memory that callers with long deadlines can occupy while a slot stays closed.
 const MAX_HOLD: Duration = Duration::from_secs(30);
@@ -47,7 +48,7 @@ const MIN_REFUSAL_TIME: Duration = Duration::from_millis(100);
 /// # use std::sync::Arc;
 /// # fn serve(client: Client, records: Arc<impl Ownership>, greeter: impl Greeter) -> Result<(), Box<dyn std::error::Error>> {
 /// let layer = ForwardLayer::new(client, "n1".parse()?, records);
-/// tonic::transport::Server::builder().add_service(layer.wrap(GreeterServer::new(greeter)));
+/// annulus_client::grpc::server().add_service(layer.wrap(GreeterServer::new(greeter)));
 /// # Ok(())
 /// # }
 /// ```
@@ -58,7 +59,7 @@ struct Routing {
     client: Client,
     node: NodeId,
     ownership: Arc<dyn Ownership>,
-    channels: Channels,
+    pool: Pool,
     stale: Counter,
     held: Counter,
     forwarded: Counter,
@@ -84,7 +85,7 @@ impl ForwardLayer {
     #[must_use]
     pub fn new(client: Client, node: NodeId, ownership: Arc<dyn Ownership>) -> Self {
         Self(Arc::new(Routing {
-            channels: Channels::new(client.node_dial(Dial::default())),
+            pool: Pool::new(client.node_dial(Dial::default())),
             client,
             node,
             ownership,
@@ -174,7 +175,8 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let mut request = request.map(fail_on_cancel);
         let routing = &self.routing;
         node::authenticate(&mut request, routing.client.ring());
         let map = routing.client.current();
@@ -196,10 +198,14 @@ where
         let mut inner = std::mem::replace(&mut self.inner, next);
         let routing = Arc::clone(routing);
         let response = async move {
-            match routing.hold(&waiting).await {
+            let held = routing.hold(&waiting).await;
+            if let Some(wait) = waiting.wait {
+                set_timeout(request.headers_mut(), headers::WAIT, wait.left());
+            }
+            match held {
                 Ok(None) => {
                     if let Some(deadline) = waiting.deadline {
-                        set_timeout(request.headers_mut(), deadline.left());
+                        set_timeout(request.headers_mut(), TIMEOUT, deadline.left());
                     }
                     inner.call(request).await
                 }
@@ -229,6 +235,8 @@ struct Waiting {
     /// The version of the caller's map, if that names this node as the owner.
     named_at: Option<(Generation, Epoch)>,
     deadline: Option<Deadline>,
+    /// When a caller without a deadline stops waiting for the response to begin.
+    wait: Option<Deadline>,
 }
 
 /// Another node that owns a slot.
@@ -271,6 +279,7 @@ impl Routing {
             method: method.to_owned(),
             named_at: (!is_misdirected).then_some(stamp),
             deadline: node::deadline(request.headers()),
+            wait: node::timeout(request.headers(), headers::WAIT),
         }))
     }
 
@@ -278,7 +287,8 @@ impl Routing {
     async fn hold(&self, waiting: &Waiting) -> Result<Option<Owner>, Status> {
         let (mut records, mut epochs) = (self.ownership.changes(), self.client.epochs());
         // The refusal must arrive before the deadline, or the caller could not know that nothing was applied.
-        let left = waiting.deadline.map_or(DEFAULT_TIMEOUT, Deadline::left);
+        let limit = waiting.deadline.or(waiting.wait);
+        let left = limit.map_or(DEFAULT_TIMEOUT, Deadline::left);
         let longest = working_time(left).min(left.saturating_sub(MIN_REFUSAL_TIME));
         let mut expiry = std::pin::pin!(sleep(longest.min(MAX_HOLD)));
         let mut is_counted = false;
@@ -346,7 +356,7 @@ impl Routing {
             as_of: owner.as_of,
             deadline: waiting.deadline,
         };
-        match hop.send(&self.channels, request).await {
+        match hop.send(&self.pool, request).await {
             Err(CallError::Unavailable(error)) => {
                 let message = format!("{own} cannot forward to {}: {error}", owner.node);
                 self.refuse(node::refusal(Reason::Unavailable, epoch, None, &message))

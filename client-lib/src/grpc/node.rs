@@ -13,11 +13,10 @@ use base64::{
 use http::{HeaderMap, HeaderValue, Request, Response};
 use tokio::time::Instant;
 use tonic::{Code, Status, body::Body, metadata::MetadataMap};
-use tower::ServiceExt as _;
 
-pub use super::caller::authenticate;
-use super::{MAX_HOPS, caller, headers, set_timeout};
-use crate::{Addressee, CallError, Channels, Deadline, explain::never_sent};
+use super::{MAX_HOPS, TIMEOUT, caller, headers, set_timeout};
+pub use super::{caller::authenticate, pool::Pool};
+use crate::{Addressee, CallError, Deadline};
 
 /// The error reason of a request that reached the wrong party and did not run.
 pub const MISDIRECTED: &str = "Misdirected";
@@ -62,7 +61,12 @@ pub fn malformed(name: &str) -> Status {
 /// The deadline of a request that arrives now, if its caller has set one.
 #[must_use]
 pub fn deadline(request: &HeaderMap) -> Option<Deadline> {
-    let timeout = request.get("grpc-timeout")?.to_str().ok()?;
+    timeout(request, TIMEOUT)
+}
+
+/// When the timeout in the header `name` expires, counted from now.
+pub(super) fn timeout(request: &HeaderMap, name: &'static str) -> Option<Deadline> {
+    let timeout = request.get(name)?.to_str().ok()?;
     grpc_timeout(timeout).map(Deadline::from)
 }
 
@@ -156,11 +160,9 @@ impl Hop<'_> {
     /// [`CallError::Unavailable`] if the request was certainly not sent, else [`CallError::Unknown`].
     pub async fn send(
         self,
-        channels: &Channels,
+        pool: &Pool,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, CallError> {
-        let channel = channels.addressed(self.endpoint, self.addressee);
-        let channel = channel.map_err(|error| CallError::Unavailable(error.into()))?;
         caller::vouch(&mut request);
         let (generation, epoch) = self.as_of;
         let stamp = request.headers_mut();
@@ -172,17 +174,12 @@ impl Hop<'_> {
                 return Err(CallError::Unavailable("the deadline has passed".into()));
             }
             // The channel enforces this header too.
-            set_timeout(stamp, deadline.left());
+            set_timeout(stamp, TIMEOUT, deadline.left());
         }
-        match channel.oneshot(request).await {
-            Ok(mut response) => {
-                // Show the caller that its epoch is outdated. A rejection keeps the owner's epoch.
-                let shown = response.headers_mut().entry(headers::EPOCH);
-                shown.or_insert(epoch.0.into());
-                Ok(response)
-            }
-            Err(error) if never_sent(&error) => Err(CallError::Unavailable(error.into())),
-            Err(error) => Err(CallError::Unknown(error.into())),
-        }
+        let mut response = pool.send(self.endpoint, self.addressee, request).await?;
+        // Show the caller that its epoch is outdated. A rejection keeps the owner's epoch.
+        let shown = response.headers_mut().entry(headers::EPOCH);
+        shown.or_insert(epoch.0.into());
+        Ok(response)
     }
 }

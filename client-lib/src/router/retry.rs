@@ -10,7 +10,8 @@ use annulus_util::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    AttemptError, CallError, CallKind, Choice, Reach, Router, Stamp, Target, forward::Forward,
+    AttemptError, CallError, CallKind, Choice, Reach, Router, Stamp, Target, Unsent,
+    forward::Forward,
 };
 use crate::{
     deadline::Deadline,
@@ -18,15 +19,22 @@ use crate::{
     route::Route,
 };
 
+/// The time that a retry needs to be answered. One that times out would turn a refusal into an unknown outcome.
+const ANSWER_TIME: Duration = Duration::from_millis(100);
+
 /// The retry state of one request.
 pub(super) struct RetryState<'a> {
     router: &'a Router,
     kind: CallKind,
     deadline: Deadline,
+    /// The time before the deadline in which no retry starts.
+    answer_time: Duration,
     backoff: Backoff,
     pub(super) tries: u32,
     /// Attempts skipped because the retry budget was exhausted.
     skipped: u32,
+    /// Attempts that were [`Unsent`].
+    unsent: u32,
     /// Nodes tried since the last backoff or refresh.
     asked: Vec<NodeId>,
     waited: Epoch,
@@ -47,9 +55,11 @@ impl<'a> RetryState<'a> {
             router,
             kind,
             deadline,
+            answer_time: ANSWER_TIME.min(deadline.left() / 10),
             backoff: Backoff::new(first, largest),
             tries: 0,
             skipped: 0,
+            unsent: 0,
             asked: Vec::new(),
             waited: Epoch(0),
             rejected_at: None,
@@ -57,6 +67,16 @@ impl<'a> RetryState<'a> {
             forward: None,
             unknown: None,
         }
+    }
+
+    /// The attempts that count toward the limit.
+    fn counted(&self) -> u32 {
+        self.tries + self.skipped - self.unsent
+    }
+
+    /// The time in which a retry may still start.
+    fn left(&self) -> Duration {
+        self.deadline.left().saturating_sub(self.answer_time)
     }
 
     /// Chooses the next target: the hinted node if any, otherwise the best untried replica.
@@ -185,7 +205,7 @@ impl<'a> RetryState<'a> {
     /// follow, or no attempt or time is left.
     pub(super) fn follow(&mut self, target: &Target, failure: &AttemptError) -> bool {
         let Router { client, config, .. } = self.router;
-        if self.tries + self.skipped >= config.max_tries.get() || self.deadline.left().is_zero() {
+        if self.counted() >= config.max_tries.get() || self.left().is_zero() {
             return false;
         }
         self.forward = client
@@ -219,12 +239,12 @@ impl<'a> RetryState<'a> {
             asked: target.stamp.epoch,
             held: client.held().map_or(Epoch(0), |held| held.epoch),
             waited: self.waited,
-            tries: self.tries + self.skipped,
+            tries: self.counted(),
             max_tries: self.router.config.max_tries.get(),
             hops: target.stamp.hops,
             untried: self.untried(target.slot),
             repeatable: self.kind.repeatable,
-            left: self.deadline.left(),
+            left: self.left(),
             pause,
         };
         let mut next = decide(answer, &facts);
@@ -243,7 +263,9 @@ impl<'a> RetryState<'a> {
             | Answer::Sealed
             | Answer::Failed => false,
         };
-        if is_charged && !self.may_try_again(target.stamp.epoch).await {
+        let is_unsent = matches!(&error, CallError::Unavailable(cause) if cause.is::<Unsent>());
+        self.unsent += u32::from(is_unsent);
+        if is_charged && !self.may_try_again(target.stamp.epoch, is_unsent).await {
             next = Next::GiveUp;
         }
         tracing::debug!(node = %target.node_id, epoch = %target.stamp.epoch, tries = self.tries,
@@ -276,7 +298,7 @@ impl<'a> RetryState<'a> {
                 }
             }
         }
-        if self.deadline.left().is_zero() {
+        if self.left().is_zero() {
             return Err(self.give_up(target, error));
         }
         if let CallError::Unknown(source) = error {
@@ -303,13 +325,13 @@ impl<'a> RetryState<'a> {
 
     /// Waits until the budget allows a retry or a newer epoch arrives. Returns false if the skipped
     /// attempts reach `max_tries` or time runs out.
-    async fn may_try_again(&mut self, asked: Epoch) -> bool {
+    async fn may_try_again(&mut self, asked: Epoch, is_unsent: bool) -> bool {
         let client = &self.router.client;
         while !self.router.may_try_again() {
-            self.skipped += 1;
+            self.skipped += u32::from(!is_unsent);
             let pause = client.random().up_to(self.backoff.next_ceiling());
             let most = self.router.config.max_tries.get();
-            if self.tries + self.skipped >= most || self.deadline.left() <= pause {
+            if self.counted() >= most || self.left() <= pause {
                 return false;
             }
             self.wait_for_epoch(asked, pause).await;

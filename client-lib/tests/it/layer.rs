@@ -36,12 +36,14 @@ use tower::{Layer as _, Service, ServiceExt as _};
 
 const PATH: &str = "/test.Service/Call";
 const KEY_HEADER: &str = "aw==";
-const CLOSED: SlotRecord = SlotRecord::Closed {
+pub const CLOSED: SlotRecord = SlotRecord::Closed {
     as_of: (Generation(0), Epoch(0)),
 };
 
 #[derive(Clone)]
-struct Handler(Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync>);
+pub struct Handler(
+    pub Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync>,
+);
 
 impl NamedService for Handler {
     const NAME: &'static str = "test.Service";
@@ -63,7 +65,7 @@ impl Service<Request<Body>> for Handler {
 }
 
 /// Streams the request's body back, and shows its headers as `saw-NAME`.
-fn echo(name: &'static str) -> Handler {
+pub fn echo(name: &'static str) -> Handler {
     Handler(Arc::new(move |request| {
         let mut response = Response::builder().header("served-by", name);
         for (header, value) in request.headers() {
@@ -161,14 +163,14 @@ async fn owner() -> (Node, TestMember) {
     (node, member)
 }
 
-fn header<'a>(response: &'a Response<Body>, name: &str) -> &'a str {
+pub fn header<'a>(response: &'a Response<Body>, name: &str) -> &'a str {
     response
         .headers()
         .get(name)
         .map_or("none", |value| value.to_str().unwrap())
 }
 
-fn code(response: &Response<Body>) -> Code {
+pub fn code(response: &Response<Body>) -> Code {
     Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code())
 }
 

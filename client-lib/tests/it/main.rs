@@ -12,6 +12,7 @@ mod disk;
 mod external;
 mod forwarding;
 mod history;
+mod isolation;
 mod layer;
 mod metrics;
 mod offline;

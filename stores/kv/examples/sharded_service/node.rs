@@ -6,10 +6,7 @@ use annulus_agent::{Agent, AgentConfig, Intent, grpc::Guarded};
 use annulus_client::Dial;
 use annulus_kv::store::Store;
 use annulus_ring::{Endpoint, RingName, Weight};
-use tonic::{
-    Request, Response, Status,
-    transport::{Server, server::TcpIncoming},
-};
+use tonic::{Request, Response, Status, transport::server::TcpIncoming};
 
 use crate::pb::{
     GreetRequest, GreetResponse,
@@ -61,7 +58,7 @@ pub async fn start(
     });
     let guarded =
         Guarded::new(service, agent.guard(), |_method| Intent::Write).forwarding(Dial::default());
-    let server = Server::builder()
+    let server = annulus_client::grpc::server()
         .add_service(guarded)
         .add_service(agent.peer_service());
     tokio::spawn(server.serve_with_incoming(incoming));
