@@ -136,13 +136,11 @@ class GapTest(RefillCase):
         self.restart_in_turn()
         self.assertEqual(self.client.call("EXISTS", *keys), len(keys))
 
-    def test_a_new_warm_up_refills_a_server_that_was_emptied_earlier(self) -> None:
+    def test_an_emptied_server_is_refilled_without_a_warm_up(self) -> None:
         fleet = self.fleet
         fleet.run(f"ring set {RING} --warm-up off")
         self.bootstrap()
         fleet.restart_redis("n1")
-        wait_until("the report", lambda: "entries_lost" in self.conditions())
-        fleet.run(f"ring set {RING} --warm-up 10m")
         self.wait_for_copies(KEYS)
         self.restart_in_turn()
         self.assert_nothing_lost()

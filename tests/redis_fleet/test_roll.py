@@ -98,7 +98,4 @@ class RollTest(unittest.TestCase):
             self.assertIn(REFUSES, roll(fleet, "--wait", "0"))
             self.assertIn(WARNS, roll(fleet, LOSSY, "--wait", "1"))
             fleet.run(f"ring set {RING} --warm-up off")
-            refusal = roll(fleet)
-            self.assertIn(REFUSES, refusal)
-            self.assertNotIn("node weight", refusal)
-            self.assertIn(f"ring set {RING} --warm-up", refusal)
+            self.assertIn(WAITS, roll(fleet))

@@ -28,11 +28,11 @@ impl Session {
             let mut view = v1::View {
                 terms: Some(v1::RingTerms {
                     kind: known.mode().kind().to_string(),
-                    copies: !known.capabilities().warms_up || !known.config.warm_up.is_none(),
+                    copies: !known.capabilities().warms_up || !known.current_warm_up().is_none(),
                     serves_when_isolated: known.config.serve_when_isolated,
                     safety_window_ms: known.config.safety_window_ms,
                     exclusive: known.mode() == Mode::Exclusive,
-                    warm_up_limit_ms: known.config.warm_up.limit_ms(),
+                    warm_up_limit_ms: known.current_warm_up().limit_ms(),
                     refill: (state.wants_losses(known) || known.running_refill().is_some())
                         .then(|| refill(known, &self.hello.node_id)),
                 }),

@@ -13,7 +13,7 @@ pub(super) fn decide(ring: &RingState, command: &RefillCommand) -> Result<Decisi
     }
     let mut events = Vec::new();
     match command {
-        RefillCommand::Enable => {}
+        RefillCommand::Enable | RefillCommand::EnableWithoutWarmUp => {}
         RefillCommand::Plan { losses, starts, .. } => {
             for (node, loss) in losses {
                 ring.member(node)?;

@@ -13,6 +13,9 @@ impl RingState {
     pub(super) fn evolve_refill(&mut self, command: &RefillCommand, now_ms: u64) {
         match command {
             RefillCommand::Enable => self.refills.is_supported = true,
+            RefillCommand::EnableWithoutWarmUp => {
+                (self.refills.is_supported, self.refills.needs_no_warm_up) = (true, true);
+            }
             RefillCommand::Plan {
                 losses,
                 starts,

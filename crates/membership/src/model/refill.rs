@@ -15,6 +15,9 @@ pub const COLD_REPORT_MS: u64 = 60 * 60 * 1000;
 pub struct Refills {
     /// Whether the members report their losses.
     pub is_supported: bool,
+    /// Whether the ring refills its replicas even without a warm-up.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_no_warm_up: bool,
     /// The ID of each member's last recorded [`Loss`].
     pub recorded: BTreeMap<NodeId, u64>,
     /// The replicas that wait for a refill to start. No set is empty.
@@ -65,6 +68,8 @@ pub struct ColdReplicas {
 pub enum RefillCommand {
     /// Notes that the members report their losses.
     Enable,
+    /// As [`Self::Enable`], and lifts the need for a warm-up.
+    EnableWithoutWarmUp,
     /// Records losses, stops a refill that cannot go on, and replaces unfilled owners.
     Plan {
         /// The new losses.

@@ -86,7 +86,7 @@ pub(crate) fn warm_up_left_ms(ring: &RingState, transition: &TransitionState, no
     if !ring.capabilities().warms_up || transition.step != Step::Copying {
         return 0;
     }
-    (transition.step_since_ms + ring.config.warm_up.limit_ms()).saturating_sub(now_ms)
+    (transition.step_since_ms + ring.current_warm_up().limit_ms()).saturating_sub(now_ms)
 }
 
 /// What the current step waits for, on either kind of ring. `hits` returns an incoming replica's reported

@@ -162,6 +162,8 @@ pub(crate) struct Rules {
     pub(crate) marks_down_at_exit: bool,
     /// Whether the leader proposes [`RingCommand::Refill`].
     pub(crate) refills_replicas: bool,
+    /// Whether it does so on a ring without a warm-up too.
+    pub(crate) refills_without_warm_up: bool,
     /// Whether a recovered ring keeps the measure that its balancer evens out.
     pub(crate) keeps_balance_measure: bool,
     /// Whether an external ring records every report of an owner, and accepts one that names an outgoing replica.
@@ -226,6 +228,7 @@ const LEVEL_1: Rules = Rules {
     records_removals: false,
     marks_down_at_exit: false,
     refills_replicas: false,
+    refills_without_warm_up: false,
     keeps_balance_measure: false,
     orders_elections: false,
     records_activations: false,
@@ -300,6 +303,7 @@ const LEVEL_8: Rules = Rules {
     records_activations: true,
     publishes_received: true,
     aborts_for_drops: true,
+    refills_without_warm_up: true,
     ..LEVEL_7
 };
 
@@ -370,7 +374,10 @@ impl RingCommand {
         match self {
             Self::Change { change, .. } | Self::ChangeBySteps { change, .. } => change.level(),
             Self::External(command) => command.level(),
-            Self::AbortUnreadable { cause: Some(_), .. } => FeatureLevel(8),
+            Self::AbortUnreadable { cause: Some(_), .. }
+            | Self::Refill(crate::model::refill::RefillCommand::EnableWithoutWarmUp) => {
+                FeatureLevel(8)
+            }
             Self::Refill(_)
             | Self::AbortUnreadable { .. }
             | Self::AbortRound { .. }

@@ -8,7 +8,10 @@ use std::{borrow::Cow, collections::BTreeSet};
 
 use annulus_ring::{Handle, NodeId, Slot, SlotTable, Step};
 
-use crate::model::{RingState, State, TransitionState};
+use crate::model::{RingState, State, TransitionState, WarmUp};
+
+/// The time limit of a refill on a ring without a warm-up.
+const DEFAULT_WARM_UP: WarmUp = WarmUp::Time { time_ms: 600_000 };
 
 impl State {
     /// Whether the members of `ring` should report the slots whose entries they lose.
@@ -27,11 +30,26 @@ impl TransitionState {
 }
 
 impl RingState {
-    fn has_refill_settings(&self) -> bool {
+    /// Whether the ring is a plain cache with several replicas.
+    pub(crate) fn has_refillable_replicas(&self) -> bool {
         let quorums = self.quorums();
-        !self.capabilities().seals_handovers
-            && !self.config.warm_up.is_none()
-            && quorums.old.rf.max(quorums.new.rf) > 1
+        !self.capabilities().seals_handovers && quorums.old.rf.max(quorums.new.rf) > 1
+    }
+
+    fn has_refill_settings(&self) -> bool {
+        self.has_refillable_replicas()
+            && (!self.config.warm_up.is_none() || self.refills.needs_no_warm_up)
+    }
+
+    /// The warm-up of the running transition, or else of the next change.
+    #[must_use]
+    pub fn current_warm_up(&self) -> WarmUp {
+        let warm_up = self.config.warm_up;
+        match warm_up.is_none() && self.refills.needs_no_warm_up && self.running_refill().is_some()
+        {
+            true => DEFAULT_WARM_UP,
+            false => warm_up,
+        }
     }
 
     /// Whether the leader knows which replicas are filled, and refills the others.

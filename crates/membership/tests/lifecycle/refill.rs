@@ -414,8 +414,20 @@ fn refills_need_feature_level_5_and_a_warm_up() {
 }
 
 #[test]
-fn refills_begin_once_a_running_ring_gets_a_warm_up() {
+fn an_emptied_owner_is_replaced_and_refilled_without_a_warm_up() {
     let mut world = cache_with(FeatureLevel::NEWEST, 2, WarmUp::None);
+    assert!(may_restart(&world, "a"));
+    slow_refill(&mut world);
+    assert_eq!(share(&world, "a"), (0, 0));
+    assert!(!may_restart(&world, &source(&world)));
+    assert_eq!(world.ring_state().current_warm_up().limit_ms(), 600_000);
+    finish_whole(&mut world);
+    assert!(world.ring_state().current_warm_up().is_none());
+}
+
+#[test]
+fn below_level_8_refills_begin_once_a_running_ring_gets_a_warm_up() {
+    let mut world = cache_with(FeatureLevel(7), 2, WarmUp::None);
     warm_up::set(&mut world, BY_TIME).unwrap();
     finish(&mut world);
     assert!(may_restart(&world, "a"));

@@ -104,7 +104,7 @@ pub fn run(seed: u64, scenario: Scenario, record: Record) -> Run {
             missed_and_moved,
         ),
         Scenario::MissedInMove => ("outdated copy in a cache", (1, 1), true, missed_in_move),
-        Scenario::Reported => ("refill", (3, 1), true, reported),
+        Scenario::Reported => ("refill", (3, 1), either, reported),
         Scenario::Dropped => ("drain after dropped writes", (3, 1), true, dropped::drain),
         Scenario::OldStore => ("restored cache store", (3, 2), either, old_store),
         Scenario::OldDirectory => ("restored cache directory", (3, 2), either, old_directory),

@@ -21,12 +21,23 @@ const MAX_INTERRUPTIONS: u8 = 3;
 
 /// The work that goes before failovers and other transitions.
 pub(super) fn urgent(state: &State, ring: &RingState, reports: &Reports) -> Option<RingCommand> {
-    if !ring.refills.is_supported && ring.running_refill().is_none() {
+    let reports_losses = || {
         let mut members = ring
             .members
             .keys()
             .filter_map(|node| current(ring, reports, node));
-        let enables = state.wants_losses(ring) && members.any(|report| report.loss.is_some());
+        members.any(|report| report.loss.is_some())
+    };
+    // Without refills, an emptied owner would overwrite its replicas.
+    if state.rules().refills_without_warm_up
+        && ring.has_refillable_replicas()
+        && !state.wants_losses(ring)
+        && reports_losses()
+    {
+        return Some(RingCommand::Refill(RefillCommand::EnableWithoutWarmUp));
+    }
+    if !ring.refills.is_supported && ring.running_refill().is_none() {
+        let enables = state.wants_losses(ring) && reports_losses();
         return enables.then_some(RingCommand::Refill(RefillCommand::Enable));
     }
     let losses = new_losses(ring, reports);
