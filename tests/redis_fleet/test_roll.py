@@ -92,7 +92,11 @@ class RollTest(unittest.TestCase):
             peer.config_set("maxmemory-policy", "volatile-lru")
             peer.config_set("maxmemory", "12mb")
             wait_until("the eviction", lambda: not peer.exists("large"))
-            self.assertIn("warning: restarting n1 can lose keys", roll(fleet))
+            self.assertRegex(roll(fleet), f"{REFUSES}.*--accept-evicted")
+            accepted = roll(fleet, "--accept-evicted")
+            self.assertIn("warning: restarting n1 can lose keys", accepted)
+            with self.assertRaisesRegex(RuntimeError, "has evicted(?s:.*)--accept"):
+                fleet.run(f"node maintain {RING} n1 --for 10m")
             fleet.run(f"node maintain {RING} n2 --for 10m --wait")
             self.assertIn(WAITS, roll(fleet))
             self.assertIn(REFUSES, roll(fleet, "--wait", "0"))

@@ -106,6 +106,9 @@ pub enum NodeCommand {
         ring: RingName,
         /// Nodes to stop together [default: split all members into batches]
         nodes: Vec<NodeId>,
+        /// Cache rings: agree even if the restart loses keys that another replica has evicted
+        #[arg(long)]
+        accept: bool,
     },
     /// Abort queued or running changes, rolling them back if needed
     ///
@@ -360,9 +363,11 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
         NodeCommand::Rebuild(args) => rebuild::run(global, &admin, args).await,
         NodeCommand::Forget { ring, node } => forget(global, &admin, ring, node).await,
         NodeCommand::AtRisk { ring, node } => at_risk::run(global, &admin, &ring, &node).await,
-        NodeCommand::OkToRestart { ring, nodes } => {
-            restart::run(global, &admin, &ring, &nodes).await
-        }
+        NodeCommand::OkToRestart {
+            ring,
+            nodes,
+            accept,
+        } => restart::run(global, &admin, &ring, &nodes, accept).await,
         NodeCommand::AcceptOldData(args) => {
             task::run(global, &admin, args, NodeTask::AcceptOldData).await
         }

@@ -46,6 +46,8 @@ struct KeysAtRisk {
     slots: u32,
     /// Whether a copy of the keys is due or has left them out, which blocks the node.
     uncopied: bool,
+    /// Whether that replica has evicted keys.
+    evicted: bool,
 }
 
 #[derive(Serialize)]
@@ -81,6 +83,7 @@ impl Answer {
             node: one.node,
             slots: one.slots,
             uncopied: one.uncopied,
+            evicted: one.evicted,
         });
         Self {
             keys_at_risk: keys_at_risk.collect(),
@@ -215,8 +218,15 @@ pub async fn run(
     admin: &AdminClient,
     ring: &RingName,
     nodes: &[NodeId],
+    accept: bool,
 ) -> Result {
-    let answer = Answer::new(ring, admin.ok_to_restart(ring, nodes).await?);
+    let response = admin.ok_to_restart(ring, nodes).await?;
+    let evictions = if accept {
+        Ok(())
+    } else {
+        check_evictions(&response)
+    };
+    let answer = Answer::new(ring, response);
     render::print(global.output, &answer)?;
     let blocked: Vec<&str> = answer.blocked.iter().map(|one| one.node.as_str()).collect();
     if !blocked.is_empty() {
@@ -246,7 +256,21 @@ pub async fn run(
             "stop one batch, wait until `annulus status` shows it up, then stop the next",
         ));
     }
-    Ok(())
+    evictions
+}
+
+/// Fails if a node that gives up its slots can lose keys that their other replicas have evicted.
+pub(super) fn check_evictions(response: &OkToRestartResponse) -> Result {
+    match response.keys_at_risk.iter().find(|keys| keys.evicted) {
+        Some(keys) => Err(Failure::refused(
+            format!(
+                "{} may have the only copy of keys that another replica has evicted",
+                keys.node
+            ),
+            "waiting does not help; to give up those keys, retry with --accept",
+        )),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -267,6 +291,7 @@ mod tests {
                     node: "n1".into(),
                     slots: 3,
                     uncopied,
+                    evicted: false,
                 }],
                 ..OkToRestartResponse::default()
             };

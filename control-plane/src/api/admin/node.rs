@@ -260,6 +260,7 @@ fn restart_response(answer: Restart, freshness: v1::Freshness) -> v1::OkToRestar
         node: risk.node.to_string(),
         slots: count(risk.slots),
         uncopied: risk.is_uncopied,
+        evicted: risk.is_evicted,
     };
     v1::OkToRestartResponse {
         keys_at_risk: answer.keys_at_risk.into_iter().map(at_risk).collect(),

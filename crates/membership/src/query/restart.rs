@@ -151,7 +151,8 @@ fn add_keys_at_risk(
     requested: &BTreeSet<NodeId>,
     answer: &mut Restart,
 ) {
-    for ((member, gap), slots) in RingGaps::new(ring, reports).at_risk() {
+    let gaps = RingGaps::new(ring, reports);
+    for ((member, gap), slots) in gaps.at_risk() {
         let node = ring.by_handle(member).map(|member| &member.node_id);
         let Some(node) = node.filter(|node| requested.is_empty() || requested.contains(*node))
         else {
@@ -162,6 +163,9 @@ fn add_keys_at_risk(
             node: node.clone(),
             slots: slots.len(),
             is_uncopied,
+            is_evicted: slots
+                .iter()
+                .any(|slot| gaps.has_evicting_peer(member, *slot)),
         });
         if is_uncopied && answer.blocked.iter().all(|blocked| blocked.node != *node) {
             answer.blocked.push(Blocked {

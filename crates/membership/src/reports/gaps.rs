@@ -180,19 +180,28 @@ impl<'a> RingGaps<'a> {
         self.worst(member, slot) == Some(Gap::Uncopied)
     }
 
-    /// The slots in which the owner has keys that were not copied to some replica.
+    /// Whether another replica of `slot` than `member` has evicted keys.
+    pub(crate) fn has_evicting_peer(&self, member: Handle, slot: Slot) -> bool {
+        let mut readers = self.readers(slot).into_iter();
+        readers.any(|peer| peer != member && self.has(peer, |gaps| gaps.has_evicted))
+    }
+
+    /// The slots in which the owner has keys that were not copied to some replica, or in which a replica has evicted
+    /// keys and the owner has not. A full cache evicts everywhere, and its ownership must still be evened out.
     pub(crate) fn uncopied_from_owner(&self) -> BTreeSet<Slot> {
         let lacking = self.lacking().into_iter();
-        let uncopied = lacking.filter(|((_, gap), _)| *gap == Gap::Uncopied);
-        let has_keys = |slot: &Slot| {
-            self.ring
-                .sets(*slot)
-                .owner()
-                .is_some_and(|handle| !self.is_uncopied(handle, *slot))
+        let has_keys = |gap: Gap, slot: Slot| {
+            self.ring.sets(slot).owner().is_some_and(|owner| match gap {
+                Gap::Uncopied => !self.is_uncopied(owner, slot),
+                Gap::Routine => {
+                    self.worst(owner, slot).is_none() && self.has_evicting_peer(owner, slot)
+                }
+            })
         };
-        uncopied
-            .flat_map(|(_, slots)| slots)
-            .filter(has_keys)
+        lacking
+            .flat_map(|((_, gap), slots)| {
+                slots.into_iter().filter(move |slot| has_keys(gap, *slot))
+            })
             .collect()
     }
 

@@ -38,6 +38,8 @@ pub struct KeysAtRisk {
     /// Whether a copy of them is due or has left them out, which blocks the node. Otherwise another replica has
     /// dropped writes or evicted keys.
     pub is_uncopied: bool,
+    /// Whether another replica of them has evicted keys, which no refill brings back.
+    pub is_evicted: bool,
 }
 
 /// A node without which some slot would lose its quorum.

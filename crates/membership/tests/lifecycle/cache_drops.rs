@@ -184,6 +184,22 @@ fn a_ring_without_a_warm_up_aborts_a_join_if_its_servers_hold_keys() {
 }
 
 #[test]
+fn an_eviction_aborts_a_change_only_on_a_node_that_receives_slots() {
+    for (node, phase) in [("x", ChangePhase::Aborted), ("a", ChangePhase::Done)] {
+        let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);
+        let join = world.join("x").unwrap();
+        reach(&mut world, Step::Copying);
+        cannot_read(&mut world, node, 0, 0);
+        let node = world.nodes.get_mut(&id(node)).unwrap();
+        let loss = node.warm_up_loss.as_mut().unwrap();
+        (loss.skipped_entries, loss.dropped.evicted) = (1, 1);
+        world.nodes_act();
+        world.run_to_rest();
+        assert_eq!(world.ring_state().changes[&join].phase, phase);
+    }
+}
+
+#[test]
 fn a_full_member_does_not_abort_the_join_that_relieves_it() {
     let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);
     let join = world.join("x").unwrap();

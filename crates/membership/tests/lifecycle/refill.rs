@@ -502,6 +502,9 @@ fn gaps_that_ask_for_no_refill_cost_no_epoch_but_are_reported() {
         let assess = |name: &str| {
             let (ring, asked) = (world.ring_state(), [id(name)].into());
             let answer = restart::assess(ring, &world.reports, &asked, world.now_ms).unwrap();
+            for risk in &answer.keys_at_risk {
+                assert_eq!(risk.is_evicted, kind == "evicted");
+            }
             (answer.together, answer.keys_at_risk.len())
         };
         assert_eq!(assess(&names[0]), (is_routine, 1), "{kind}");
@@ -526,6 +529,20 @@ fn a_replica_with_all_keys_succeeds_an_owner_that_fails_stops_or_is_emptied() {
             assert_eq!(replicas(&world)[0], names[whole], "{event}");
         }
     }
+}
+
+#[test]
+fn rebalancing_gives_slots_to_a_replica_that_evicts_only_if_their_owners_do_too() {
+    let mut world = cache(2);
+    slow_refill(&mut world);
+    entries(&mut world, "a").gaps.has_evicted = true;
+    finish(&mut world);
+    assert_eq!(share(&world, "a").1, 0);
+    for name in MEMBERS {
+        entries(&mut world, name).gaps.has_evicted = true;
+    }
+    finish(&mut world);
+    assert!(share(&world, "a").1 > 0);
 }
 
 #[test]

@@ -98,7 +98,7 @@ fn drop_cause(
     };
     if dropped.unreadable > 0 {
         Some(Cause::Unreadable)
-    } else if dropped.full > 0 && receives() {
+    } else if (dropped.full > 0 || dropped.evicted > 0) && receives() {
         Some(Cause::Full)
     } else {
         (dropped.too_large > 0).then_some(Cause::TooLarge)
