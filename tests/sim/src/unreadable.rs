@@ -1,4 +1,5 @@
-//! A node that joins a cache finds an entry that it cannot read, at any step, while the server may restart.
+//! A node that joins a cache drops an entry at any step, while the server may restart. The entry is unreadable or
+//! too large, or the node is full or evicts it.
 //!
 //! The join must abort if the node finds the entry before the joint step, unless the operator has accepted the
 //! loss. A join that completes must count the entry.
@@ -30,6 +31,7 @@ pub const KIND: &str = "unreadable cache entry";
 pub struct Unreadable {
     node: String,
     session: SessionId,
+    dropped: v1::DropCounts,
     /// Whether the node has reported it before the joint step.
     is_early: bool,
 }
@@ -43,14 +45,7 @@ pub(crate) fn step(node: &NodePlan, server: &annulus_kv::Server) {
         };
         let (catalog, none) = (Catalog::default(), v1::DropCounts::default());
         catalog.follow(server.guard());
-        catalog.report_drops(
-            entry.session,
-            v1::DropCounts {
-                unreadable: 1,
-                ..none
-            },
-            none,
-        );
+        catalog.report_drops(entry.session, entry.dropped, none);
         let view = server.guard().view();
         entry.is_early |= view.session() == Some(entry.session) && view.step() < Some(Step::Joint);
     });
@@ -131,10 +126,19 @@ fn join(
             .is_some_and(|(_, now)| now >= step)
             || record().is_some_and(|it| it.phase.ended())
     })?;
-    world.say(&format!("FAULT {node} cannot read an entry"));
+    let mut dropped = v1::DropCounts::default();
+    // This draws no number, so the rest of a seed's scenario is the same for every cause.
+    *match random.clone().u8(..4) {
+        0 => &mut dropped.unreadable,
+        1 => &mut dropped.too_large,
+        2 => &mut dropped.full,
+        _ => &mut dropped.evicted,
+    } = 1;
+    world.say(&format!("FAULT {node} drops an entry: {dropped:?}"));
     let entry = Unreadable {
         node: node.to_owned(),
         session: transition.into(),
+        dropped,
         is_early: false,
     };
     world.shared.with(|state| state.unreadable = Some(entry));
@@ -145,7 +149,7 @@ fn join(
         world.end(&fault, random);
     }
     let is_accounted = |record: ChangeRecord| match record.phase {
-        ChangePhase::Done => record.cold.is_some_and(|it| it.dropped.unreadable == 1),
+        ChangePhase::Done => record.cold.is_some_and(|it| it.dropped.total() == 1),
         _ => record.phase.ended() && record.unreadable_on.is_some(),
     };
     until(world, WITHIN, "an abort, or the entry's count", |_| {
@@ -157,7 +161,7 @@ fn join(
     let is_done = record().is_some_and(|it| it.phase == ChangePhase::Done);
     let entry = world.shared.with(|state| state.unreadable.take());
     if is_done && !accept && entry.is_some_and(|it| it.is_early) {
-        return Err("NO-LOST-WRITE: a join switched despite an unreadable entry".to_owned());
+        return Err("NO-LOST-WRITE: a join switched despite a dropped entry".to_owned());
     }
     Ok(is_done)
 }
