@@ -31,6 +31,7 @@ class Fleet:
         binary: str = "",
     ) -> None:
         self._processes, self._rf = processes, rf
+        self.directory = processes.directory
         # Runs the next commands and daemons.
         self.binary = os.path.abspath(binary or BINARY)
         self.servers: dict[str, redis.Redis] = {}

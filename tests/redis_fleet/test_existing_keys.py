@@ -4,8 +4,10 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from harness.fleet import REDIS, RING, running_fleet
+from harness.fleet import REDIS, RING, Fleet, running_fleet
 from harness.processes import wait_until
+
+KEYS = [f"key:{index}" for index in range(200)]
 
 
 class ExistingKeysTest(unittest.TestCase):
@@ -13,7 +15,7 @@ class ExistingKeysTest(unittest.TestCase):
         with running_fleet(slot_bits=4) as fleet, tempfile.TemporaryDirectory() as home:
             fleet.add(REDIS, 2)
             for server in fleet.servers.values():
-                server.mset({f"key:{index}": "v" for index in range(200)})
+                server.mset(dict.fromkeys(KEYS, "v"))
             wait_until(
                 "the counts",
                 lambda: str(fleet.run(f"ring show {RING}")).count("'keys': '200'") == 2,
@@ -38,3 +40,21 @@ class ExistingKeysTest(unittest.TestCase):
             )
             fleet.run(f"apply -f {file} --accept")
             self.assertTrue(fleet.run(f"ring show {RING}")["founded"])
+            fleet.wait_for_adoption()
+            self.assert_old_directory_guards_its_keys(fleet)
+
+    def assert_old_directory_guards_its_keys(self, fleet: Fleet) -> None:
+        """An agent of 0.6.0 leaves no record of a consent."""
+        fleet.agents["n1"].kill()
+        fleet.agents["n1"].wait()
+        (record,) = (fleet.directory / "annulus-n1").rglob("no-unserved-keys")
+        record.unlink()
+        fleet.start_agent("n1")
+        wait_until(
+            "the count",
+            lambda: "n1 holds" in str(fleet.run(f"plan make {RING} drain n2")),
+        )
+        with self.assertRaisesRegex(RuntimeError, "on n1; a member(?s:.*)--accept"):
+            fleet.run(f"node drain {RING} n2")
+        self.assertEqual(fleet.servers["n1"].exists(*KEYS), len(KEYS))
+        fleet.run(f"node drain {RING} n2 --accept")

@@ -37,13 +37,14 @@ pub(crate) async fn sample(shared: Arc<Shared>) {
         let is_member = shared.guard.view().own.is_some();
         let samples_sizes = is_member && shared.directive.borrow().samples_sizes;
         let measure = move || {
+            let usage = store.usage();
             let foreign_keys = if is_member {
-                Some(0)
+                Some(usage.map_or(0, |usage| usage.unserved_keys))
             } else {
                 store.foreign_keys().ok()
             };
             let sizes = samples_sizes.then(|| store.sample_sizes()).flatten();
-            (store.usage(), store.held(), foreign_keys, sizes)
+            (usage, store.held(), foreign_keys, sizes)
         };
         let (usage, held, foreign_keys, sizes) =
             simulated::blocking(measure).await.unwrap_or_default();

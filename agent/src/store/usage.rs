@@ -12,6 +12,9 @@ pub struct Usage {
     pub requests: Option<u64>,
     /// The bytes that a copy can add before the store drops or evicts keys. A change that needs more gets a warning.
     pub memory_room_bytes: Option<u64>,
+    /// On a member of a cache: the keys that the ring did not write and does not serve, and that receiving their slots
+    /// would delete. A change then needs the operator's consent.
+    pub unserved_keys: u64,
 }
 
 impl Usage {
@@ -23,6 +26,7 @@ impl Usage {
             bytes,
             requests,
             memory_room_bytes: None,
+            unserved_keys: 0,
         }
     }
 }

@@ -137,7 +137,7 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
         "CarriesAll" | "ZoneLost" | "TooManyAway" | "RestoresDeadNode" | "RestoresEmptiedNode" => {
             "to proceed anyway, retry with --accept"
         }
-        "ForeignKeys" => "empty the store or use another; to delete the keys, retry with --accept",
+        "ForeignKeys" => "move those keys away, or use another store; to delete them, retry with --accept",
         "KeysUnknown" => "start the node and its store; to add it unchecked, retry with --accept",
         "NotEnoughMemory" => "to drop or evict those keys, retry with --accept",
         "EmptiesCache" => {

@@ -1,4 +1,4 @@
-//! Refuses to add a node to a cache ring if its store would delete keys that the ring did not write.
+//! Refuses to give slots to a node of a cache ring if its store would delete keys that the ring did not write.
 //!
 //! The counts come from heartbeats, so this runs before a command is proposed and never in `decide`. The
 //! reconciler checks a queued change again before it starts.
@@ -13,7 +13,10 @@ use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
 use tokio::time::{Instant, sleep};
 
-use super::Admin;
+use super::{
+    Admin,
+    space::{ASK_TIMEOUT, is_new_and_valid},
+};
 use crate::api::{forwarding::Call, status::ApiError};
 
 /// The longest wait for a node's count. It lets an agent find a new leader.
@@ -28,7 +31,8 @@ const UNSERVED: &str = "an initial member serves only those in the slots that it
     outdated values. To keep the keys of one server, bootstrap the ring on it alone, and join the others. \
     For a pool, bootstrap it on empty servers, and see `annulus redis import --help`";
 
-/// Fails if `command` adds a node that holds foreign keys, or may hold some and has not reported yet.
+/// Fails if `command` adds a node that holds foreign keys, or may hold some and has not reported yet, or if it can give
+/// slots to a member that holds some.
 pub(super) async fn check(
     admin: &Admin,
     call: &Call,
@@ -36,6 +40,7 @@ pub(super) async fn check(
     name: &RingName,
     command: &RingCommand,
 ) -> Result<(), ApiError> {
+    Box::pin(check_members(admin, call, request_id, name, command)).await?;
     let adds_nodes = match command {
         RingCommand::Change {
             change: Change::Join { .. },
@@ -62,6 +67,60 @@ pub(super) async fn check(
     match found.is_empty() {
         true => Ok(()),
         false => Err(refusal(&found)),
+    }
+}
+
+/// Fails if `command` can give slots to a member that reports foreign keys.
+async fn check_members(
+    admin: &Admin,
+    call: &Call,
+    request_id: RequestId,
+    name: &RingName,
+    command: &RingCommand,
+) -> Result<(), ApiError> {
+    let leaving = match command {
+        // A join fills its own node, and the slots of a dead member lack a replica until it is removed.
+        RingCommand::Change { change, .. } | RingCommand::ChangeBySteps { change, .. }
+            if change.joiner().is_none() && change.forced_removal().is_none() =>
+        {
+            change.vacates()
+        }
+        RingCommand::CommitPlan { .. } => None,
+        _ => return Ok(()),
+    };
+    let members = admin.context.read_state(|state| {
+        let ring = state.rings.get(name);
+        let ring = ring.filter(|ring| ring.capabilities().may_drop_entries)?;
+        let staying = ring.members.keys().filter(|node| Some(*node) != leaving);
+        Some(with_services(ring, staying))
+    });
+    let Some(members) =
+        members.filter(|members| members.iter().any(|(_, has_service)| *has_service))
+    else {
+        return Ok(());
+    };
+    let timeout = ASK_TIMEOUT.min(call.work_timeout() / 4);
+    // Without a leader, the proposal gives the better response.
+    let Ok(Ok(status)) = tokio::time::timeout(timeout, leader_status(admin, call, name)).await
+    else {
+        return Ok(());
+    };
+    let found: Vec<(&NodeId, u64)> = members
+        .iter()
+        .filter_map(|(node, _)| Some((node, status.node_load.get(node.as_str())?.foreign_keys)))
+        .filter(|(_, keys)| *keys > 0)
+        .collect();
+    if found.is_empty() {
+        return Ok(());
+    }
+    // A follower may lack the answer to an earlier try.
+    call.linearize(&admin.context).await?;
+    match is_new_and_valid(admin, request_id, name, command) {
+        true => Err(ApiError::ForeignKeys(format!(
+            "{}; a member deletes those in the slots that it receives",
+            holdings(&found)
+        ))),
+        false => Ok(()),
     }
 }
 

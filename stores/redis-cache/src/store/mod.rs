@@ -36,6 +36,7 @@ mod keys;
 mod pace;
 mod restore;
 mod sizes;
+mod unserved;
 
 /// The most entries in one call, which then keeps the server busy for about 2 ms.
 const CALL_ENTRIES: usize = 200;
@@ -84,6 +85,7 @@ struct Inner {
     problems: Mutex<Problems>,
     collector: Collector,
     sizes: Mutex<sizes::Sampler>,
+    unserved: Mutex<unserved::Unserved>,
     service: Option<Endpoint>,
 }
 
@@ -123,13 +125,15 @@ impl RedisStore {
             path: dir.display().to_string(),
             source,
         })?;
+        let fence = Fence::new(dir);
         let inner = Arc::new(Inner {
+            unserved: Mutex::new(unserved::Unserved::open(dir, fence.has_served())),
             bulk: Paced::new(&server, pauses),
             server,
             dir: dir.to_owned(),
             catalog,
             scan: Mutex::default(),
-            fence: Mutex::new(Fence::new(dir)),
+            fence: Mutex::new(fence),
             purging: RwLock::default(),
             is_stopping: AtomicBool::new(false),
             keeps_on_restart: AtomicBool::new(false),
@@ -419,6 +423,7 @@ impl CacheStore for RedisStore {
         // The agent calls this once per sample, and unlike `take_slot_load` it may block.
         let uncounted = self.inner.collector.collect(&self.inner.server, calls);
         usage.requests = usage.requests.map(|counted| counted + uncounted);
+        usage.unserved_keys = self.unserved_keys();
         Some(usage)
     }
 
