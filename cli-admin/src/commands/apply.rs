@@ -33,7 +33,7 @@ use super::{
     },
     ring::{
         create::{bootstrap_request, exclusive_unsupported, once_initialized},
-        warm_up,
+        redis, warm_up,
     },
 };
 use crate::{
@@ -166,6 +166,9 @@ async fn reconcile(
         return Ok(preview(args, file, difference, Some(&ring)));
     }
     if !ring.view.founded {
+        if file.redis == Some(true) && file.auto_remove.is_none() {
+            redis::finish_creation(admin, name).await?;
+        }
         if !ring.view.is_external() {
             // The initial members may need it to start.
             let early = compare::self_service(file, &ring);

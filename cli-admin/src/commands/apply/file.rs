@@ -248,15 +248,23 @@ impl RingFile {
         Ok(file)
     }
 
-    /// Gives the omitted keys the values of `ring create --redis`.
+    /// The file for a ring that does not exist yet. On an existing ring, the keys that this adds keep their values.
+    pub fn for_new_ring(&self) -> Self {
+        let mut file = self.clone();
+        if file.redis == Some(true) {
+            file.rf.get_or_insert(1);
+            file.warm_up.get_or_insert(Limit(Some(redis::WARM_UP_MS)));
+            file.auto_remove
+                .get_or_insert(Limit(Some(redis::AUTO_REMOVE_MS)));
+        }
+        file
+    }
+
+    /// Gives the omitted keys that no ring can change the values of `ring create --redis`.
     fn expand_redis(&mut self) -> Result<(), String> {
         self.kind.get_or_insert_with(|| RingKind::Cache.to_string());
         self.exclusive.get_or_insert(false);
-        self.rf.get_or_insert(1);
         self.hash_tags.get_or_insert(true);
-        self.warm_up.get_or_insert(Limit(Some(redis::WARM_UP_MS)));
-        self.auto_remove
-            .get_or_insert(Limit(Some(redis::AUTO_REMOVE_MS)));
         let problem = if self.kind() != Some(RingKind::Cache) {
             "kind must be \"cache\""
         } else if self.is_exclusive() || self.is_external() {

@@ -178,6 +178,18 @@ fn the_redis_key_stands_for_the_settings_that_the_file_omits() {
 }
 
 #[test]
+fn the_redis_key_changes_no_omitted_setting_of_an_existing_ring() {
+    let ring = v1::RingStatus {
+        kind: "cache".to_owned(),
+        hash_tags: true,
+        ..status()
+    };
+    let found = difference("redis = true", "", ring).expect("comparable");
+    assert_eq!((found.warm_up, found.times.auto_remove), (None, None));
+    assert!(found.risks.is_empty());
+}
+
+#[test]
 fn a_file_changes_a_caches_warm_up_from_feature_level_5() {
     let cache = v1::RingStatus {
         kind: "cache".to_owned(),
