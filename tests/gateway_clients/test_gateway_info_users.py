@@ -33,8 +33,8 @@ class SymfonyTest(GatewayCase):
         results = symfony(gateway, "save count invalidate count", items)
         self.assertEqual(results, [True, items, True, 0])
 
-    def test_no_invalidated_item_is_served_with_strict_scripts(self) -> None:
-        gateway = self.gateway()
+    def test_no_invalidated_item_is_served_with_the_flag(self) -> None:
+        gateway = self.gateway("--symfony-tags")
         # Symfony reads a tag's items in pages of 5,000.
         self.assert_invalidates(gateway, 6_000)
         self.assertEqual(symfony(gateway, "save delete count"), [True, True, 0])
@@ -45,15 +45,13 @@ class SymfonyTest(GatewayCase):
         move.abort()
         self.assertEqual(symfony(gateway, "count"), [0])
 
-    def test_no_item_is_stored_without_strict_scripts(self) -> None:
-        self.assertEqual(
-            symfony(self.gateway("--strict-scripts=false"), "save count"), [False, 0]
-        )
+    def test_no_item_is_stored_by_default(self) -> None:
+        self.assertEqual(symfony(self.gateway(), "save count"), [False, 0])
 
     def test_no_invalidated_item_is_served_without_hash_tags(self) -> None:
         with running_fleet(slot_bits=10) as fleet:
             fleet.bootstrap(fleet.add(REDIS, 2), {})
-            gateway = Gateway(fleet)
+            gateway = Gateway(fleet, "--symfony-tags")
             self.assert_invalidates(gateway, 6_000)
 
 

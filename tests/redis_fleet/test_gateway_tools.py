@@ -73,8 +73,8 @@ class ToolsTest(GatewayCase):
         replies = client.pipeline([["MULTI"], ["INFO"], ["EXEC"]])
         self.assertIn("db2:keys=50,", replies[-1][0])
 
-    def test_info_adds_up_memory_and_shows_the_policy_only_if_strict(self) -> None:
-        strict = self.connect(self.gateway())
+    def test_info_adds_up_memory_and_shows_the_policy_only_on_request(self) -> None:
+        strict = self.connect(self.gateway("--symfony-tags"))
         *others, last = self.fleet.servers.values()
         for server in others:
             server.config_set("maxmemory", 100_000_000)
@@ -85,10 +85,10 @@ class ToolsTest(GatewayCase):
         others[1].config_set("maxmemory-policy", "allkeys-lru")
         last.config_set("maxmemory", 100_000_000)
         wait_for_info(strict, "maxmemory:300000000\r\nmaxmemory_policy:allkeys-lru")
-        lenient = self.connect(self.gateway("--strict-scripts=false"))
+        lenient = self.connect(self.gateway())
         wait_for_info(lenient, "maxmemory:300000000")
         self.assertGreater(int(info(lenient)["used_memory"]), 2_000_000)
-        self.assertNotIn("maxmemory_policy", info(lenient))
+        self.assertIn("--symfony-tags", info(lenient)["maxmemory_policy"])
 
 
 class BrokenServerTest(GatewayCase):

@@ -113,18 +113,24 @@ pub struct StrictArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true", hide_possible_values = true)]
     strict_scripts: Option<bool>,
+    /// Let Symfony's tag-aware cache store items, although an invalidation can miss some after a server has failed
+    /// [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true", hide_possible_values = true)]
+    symfony_tags: Option<bool>,
 }
 
 impl StrictArgs {
     /// The flags that pass these settings on to a gateway.
     pub fn flags(&self) -> impl Iterator<Item = String> {
         let settings = [
-            ("multi", self.strict_multi),
-            ("scripts", self.strict_scripts),
+            ("strict-multi", self.strict_multi),
+            ("strict-scripts", self.strict_scripts),
+            ("symfony-tags", self.symfony_tags),
         ];
         settings
             .into_iter()
-            .filter_map(|(name, value)| Some(format!("--strict-{name}={}", value?)))
+            .filter_map(|(name, value)| Some(format!("--{name}={}", value?)))
     }
 }
 
@@ -234,9 +240,16 @@ fn settings(
     config.near_cache = args.near_cache.filter(|ttl| !ttl.is_zero());
     config.hot_keys = !(args.no_hot_keys || file.no_hot_keys);
     let (mut strict, stored) = (args.strict, daemon.file.parse::<StrictArgs>()?);
-    fill!(strict, stored; strict_multi, strict_scripts);
+    fill!(strict, stored; strict_multi, strict_scripts, symfony_tags);
     config.strict_multi = strict.strict_multi.unwrap_or(config.strict_multi);
     config.strict_scripts = strict.strict_scripts.unwrap_or(config.strict_scripts);
+    config.symfony_tags = strict.symfony_tags.unwrap_or(config.symfony_tags);
+    if config.symfony_tags && !config.strict_scripts {
+        return Err(Failure::usage(
+            "--symfony-tags needs strict scripts, without which an invalidation reaches only one server",
+            "remove --strict-scripts=false, or run a second gateway for Symfony",
+        ));
+    }
     config.timeout = args.request_timeout.unwrap_or(config.timeout);
     config.max_clients = args
         .max_clients

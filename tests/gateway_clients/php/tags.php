@@ -16,12 +16,7 @@ $save = function () use ($cache, $items): bool {
     foreach ($items() as $item) {
         $cache->saveDeferred($item->set('value')->tag('news'));
     }
-    try {
-        return $cache->commit();
-    } catch (TypeError $error) {
-        // Version 5.4 fails this way if INFO has no eviction policy.
-        return str_contains($error->getMessage(), 'getRedisEvictionPolicy') ? false : throw $error;
-    }
+    return $cache->commit();
 };
 
 echo json_encode(array_map(fn (string $step) => match ($step) {

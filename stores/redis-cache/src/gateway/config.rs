@@ -46,6 +46,9 @@ pub struct GatewayConfig {
     pub strict_multi: bool,
     /// Whether a script gets an error for each key that it has not declared. The default is true.
     pub strict_scripts: bool,
+    /// Whether Symfony's tag-aware cache may store items, although a failure can keep an invalidation from finding them.
+    /// It has no effect without `strict_scripts`. The default is false.
+    pub symfony_tags: bool,
     /// How long a request waits for a server, a fence or a snapshot. The default is 5 s.
     pub timeout: Duration,
     /// The most clients. The default is 20,000.
@@ -124,6 +127,7 @@ impl GatewayConfig {
             hot_keys: true,
             strict_multi: true,
             strict_scripts: true,
+            symfony_tags: false,
             timeout: Duration::from_secs(5),
             max_clients: 20_000,
             max_message: 32 << 20,

@@ -253,6 +253,7 @@ fn share(config: &GatewayConfig, context: Rc<Context>) -> Rc<Shared> {
         rings,
         context,
         scripts: Scripts::new(config.strict_scripts).into(),
+        shows_policy: config.symfony_tags && config.strict_scripts,
         passwords: config.passwords.clone().or(single).map(RefCell::new),
         starting_until: Instant::now() + config.timeout,
     })

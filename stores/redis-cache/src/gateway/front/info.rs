@@ -12,6 +12,7 @@ use crate::gateway::resp::{self, Protocol};
 type Section = fn(&Session) -> String;
 
 const HOT_KEYS: &str = "Hotkeys";
+const HIDDEN_POLICY: &str = "hidden without the gateway flag --symfony-tags";
 
 const SECTIONS: [(&str, Section); 8] = [
     ("Server", server),
@@ -71,13 +72,12 @@ fn clients(session: &Session) -> String {
 fn memory(session: &Session) -> String {
     let total = session.ring.stats.total();
     let members = (session.ring.view()).map_or(0, |view| view.lookup.snapshot().members.len());
-    // Symfony's tag-aware cache stores items only if it finds the policy. It then deletes them in a script,
-    // which the gateway makes safe only with strict scripts.
+    // Symfony's tag-aware cache stores items only if it finds a suitable policy, and quotes any other in its error.
+    // An item can outlive its tag's set, which is on another server, and is then never invalidated.
     let policy = match &total.policy {
-        Some(policy) if session.shared.scripts.borrow().is_strict => {
-            format!("maxmemory_policy:{policy}\r\n")
-        }
-        _ => String::new(),
+        _ if !session.shared.shows_policy => format!("maxmemory_policy:{HIDDEN_POLICY}\r\n"),
+        Some(policy) => format!("maxmemory_policy:{policy}\r\n"),
+        None => String::new(),
     };
     format!(
         "used_memory:{}\r\nused_memory_rss:{}\r\nmaxmemory:{}\r\n{policy}\

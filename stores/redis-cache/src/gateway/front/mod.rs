@@ -45,6 +45,8 @@ pub(super) struct Shared {
     /// By the number for `SELECT`. There is one for 0.
     pub databases: BTreeMap<u32, Rc<Ring>>,
     pub scripts: RefCell<Scripts>,
+    /// Whether `INFO` has the servers' eviction policy.
+    pub shows_policy: bool,
     pub passwords: Option<RefCell<Passwords>>,
     /// Until then, requests wait for the first snapshots.
     pub starting_until: Instant,
