@@ -151,6 +151,14 @@ class ImportTest(TlsCase):
         self.complete(self.follow("--overwrite"))
         self.assertCountEqual(self.new.scan(), KEYS)
 
+    def test_importer_left_running_after_the_switch_replaces_nothing(self) -> None:
+        importer = self.follow()
+        self.new.call("SET", KEYS[0], "new")
+        self.old.call("SET", KEYS[0], "old")
+        importer.result(REFUSED)
+        self.assertIn("another client has written", importer.log())
+        self.assertEqual(self.new.call("GET", KEYS[0]), "new")
+
     def test_signal_during_the_scan_copies_the_rest_of_the_pools_database(self) -> None:
         self.start_pool(REDIS, "redis_db: 2")
         self.on_servers("SET other-database 1")

@@ -163,6 +163,10 @@ fn failure(error: ImportError) -> Failure {
             error,
             "if no application writes to it yet, pass --overwrite to replace or delete them",
         ),
+        ImportError::TargetInUse => Failure::refused(
+            error,
+            "if the applications have switched, do not import again; otherwise stop that client, and pass --overwrite",
+        ),
         ImportError::TargetIsSource => Failure::refused(
             error,
             "pass --to a gateway of a ring that has servers of its own",

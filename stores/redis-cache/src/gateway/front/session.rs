@@ -5,7 +5,13 @@ use std::rc::Rc;
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use super::{Shared, info, local, request::Request, round::Round};
+use super::{
+    Shared,
+    import::{self, Importing},
+    info, local,
+    request::Request,
+    round::Round,
+};
 use crate::gateway::{
     budget::{FREE_BYTES, Lease, Limit},
     failure::Failure,
@@ -38,6 +44,7 @@ pub(super) struct Session {
     pub protocol: Protocol,
     pub ring: Rc<Ring>,
     pub is_authenticated: bool,
+    pub importing: Option<Importing>,
     pub input: Frames,
     pub output: BytesMut,
     /// Whether the connection ends once the output is sent.
@@ -76,6 +83,7 @@ impl Session {
             protocol: Protocol::Resp2,
             ring: shared.databases[&0].clone(),
             is_authenticated: shared.passwords.is_none(),
+            importing: None,
             input: Frames::of_requests(),
             output: BytesMut::new(),
             is_closing: false,
@@ -275,6 +283,9 @@ impl Session {
                     table.find(name, &request.args)?,
                     self.shared.scripts.borrow_mut(),
                 );
+                if spec.writes {
+                    import::admit_write(&self.ring, self.importing)?;
+                }
                 let words = request.args.len();
                 round.add(request, spec, (&view.lookup, self.protocol), &mut scripts)?
                     + words * size_of::<Bytes>()
@@ -334,6 +345,7 @@ impl Session {
                 Err(Failure::not_atomic("rename", "--strict-multi"))
             }
             (b"rename", [from, to]) => {
+                import::admit_write(&self.ring, self.importing)?;
                 self.ring.count_keys([from, to]);
                 // Otherwise every `EXEC` would allocate its state.
                 Box::pin(self.ring.rename(from, to, caller)).await

@@ -126,6 +126,11 @@ pub enum ImportError {
     /// The target has keys, and overwriting them is not allowed.
     #[error("the target already has keys")]
     TargetHasKeys,
+    /// Another client has written through the target's gateway, so further copies could replace newer values.
+    #[error(
+        "another client has written to the target, so the import has stopped to keep its writes"
+    )]
+    TargetInUse,
     /// Both sides use one server. Tracking covers all its databases, so each copy would cause another.
     #[error("the target and the source share a Redis server")]
     TargetIsSource,

@@ -59,7 +59,11 @@ fn portable(dump: Bytes) -> Bytes {
     entry.portable().unwrap_or(entry).dump
 }
 
-fn check_readable(reply: &[u8]) -> Result {
+/// Fails if the target's `reply` to a write is an error that no retry can fix.
+fn check_permanent(reply: &[u8]) -> Result {
+    if reply.starts_with(b"-INUSE ") {
+        return Err(ImportError::TargetInUse);
+    }
     match FORMAT_ERRORS.iter().any(|error| reply.starts_with(error)) {
         true => Err(ImportError::DumpFormat),
         false => Ok(()),
@@ -85,7 +89,7 @@ impl Import {
             b"ABSTTL",
         ]);
         target.flush().await?;
-        check_readable(&target.reply().await?)
+        check_permanent(&target.reply().await?)
     }
 
     /// Returns only an error that no retry can fix.
@@ -269,7 +273,7 @@ impl<'a> Copier<'a> {
         for (name, outcome) in batch.iter().zip(writes) {
             let Ok(write) = *outcome else { continue };
             let reply = self.target.reply().await?;
-            check_readable(&reply)?;
+            check_permanent(&reply)?;
             if resp::error_code(&reply) == b"UNKNOWN" {
                 self.import.backlog.borrow_mut().note_unanswered(name);
             }

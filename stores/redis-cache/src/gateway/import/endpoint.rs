@@ -1,6 +1,11 @@
 //! Connections that send only what twemproxy understands, and whose errors name the peer.
 
-use std::{fmt::Display, io, time::Duration};
+use std::{
+    cell::Cell,
+    fmt::Display,
+    io,
+    time::{Duration, Instant},
+};
 
 use annulus_security::tokio_rustls::TlsConnector;
 use bytes::Bytes;
@@ -21,6 +26,8 @@ pub(super) struct Endpoint {
     tls: RedisTls,
     connector: Option<TlsConnector>,
     timeout: Duration,
+    /// For the target: when the import began. The gateway refuses its writes once another client has written since.
+    pub began: Cell<Option<Instant>>,
 }
 
 impl Endpoint {
@@ -42,6 +49,7 @@ impl Endpoint {
             tls: files.clone(),
             connector: connector.transpose().map_err(|it| invalid(&it))?,
             timeout,
+            began: Cell::new(None),
         })
     }
 
@@ -91,6 +99,10 @@ impl Endpoint {
             (_, None) => (),
         }
         connection.select(settings.db()).await?;
+        if let Some(began) = self.began.get() {
+            let age_ms = began.elapsed().as_millis().to_string();
+            connection.call::<()>(&["ANNULUS.IMPORT", &age_ms]).await?;
+        }
         Ok(connection)
     }
 }
