@@ -149,7 +149,7 @@ fn join(
         world.end(&fault, random);
     }
     let is_accounted = |record: ChangeRecord| match record.phase {
-        ChangePhase::Done => record.cold.is_some_and(|it| it.dropped.total() == 1),
+        ChangePhase::Done => record.cold.is_some_and(|cold| cold.skipped_entries == 1),
         _ => record.phase.ended() && record.unreadable_on.is_some(),
     };
     until(world, WITHIN, "an abort, or the entry's count", |_| {
