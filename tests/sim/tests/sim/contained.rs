@@ -64,6 +64,15 @@ pub fn sweep(seeds: &[u64]) -> Drawn {
 }
 
 #[test]
+#[ignore = "long(sim)"]
+fn a_join_aborts_or_counts_every_kind_of_dropped_entry() {
+    for seed in 1..=6 {
+        let run = run_unreadable(seed, Record::default());
+        assert_eq!(run.broken, None, "seed {seed}");
+    }
+}
+
+#[test]
 fn a_member_drains_while_all_are_held_down() {
     let run = || exclusive::run_with_hold_downs(1, Record::default());
     let run = std::thread::spawn(run).join().unwrap();

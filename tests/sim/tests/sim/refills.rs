@@ -51,6 +51,16 @@ fn a_node_that_reports_a_loss_serves_nothing_until_it_is_refilled() {
 }
 
 #[test]
+#[ignore = "long(sim)"]
+fn a_reported_loss_is_refilled_with_and_without_a_warm_up() {
+    for warms_up in [false, true] {
+        let seed = (1..100).find(|seed| fastrand::Rng::with_seed(*seed).bool() == warms_up);
+        let run = run(seed.unwrap(), Scenario::Reported, Record::default());
+        assert_eq!(run.broken, None, "{warms_up}");
+    }
+}
+
+#[test]
 fn a_restored_store_serves_no_old_value() {
     holds(Scenario::OldStore);
 }
