@@ -61,7 +61,8 @@ pub fn check(cluster: &ClusterView, snapshots: &Snapshots) -> Check {
 
 /// Whether the leader's counts of unavailable slots cover every faulty member.
 fn is_counted(ring: &RingView) -> bool {
-    unconfirmed(ring).next().is_none() && conditions(ring).all(|(code, _)| code != Code::StoreBusy)
+    unconfirmed(ring).next().is_none()
+        && conditions(ring).all(|(code, _)| !matches!(code, Code::StoreBusy | Code::StoreDiverged))
 }
 
 /// The members that are disconnected or suspect but not yet marked down. The leader's counts of
