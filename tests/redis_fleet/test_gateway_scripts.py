@@ -37,6 +37,7 @@ VALID = [
 UNDECLARED = [
     "redis.call('SET', ARGV[1], 1)",
     "return redis.pcall('SET', ARGV[1], 1)",
+    "redis.pcall('SET', ARGV[1], 1) return 1",
     "#!lua\nredis.call('SET', ARGV[1], 1)",
     "KEYS[1] = ARGV[1] redis.call('SET', KEYS[1], 1)",
     "redis.call('MSET', KEYS[1], 1, ARGV[1], 1)",

@@ -36,7 +36,7 @@ do
     local keys, reason = run('command', 'getkeys', ...), nil
     if #keys == 0 then
       if is_malformed(...) then return run(...) end
-      reason = 'its keys are unknown (' .. (keys.err or 'it names none') .. ')'
+      reason = 'it names no key, or the server does not know the command or its arguments'
     elseif hides_keys(name, ...) then
       reason = 'it uses keys that it does not name'
     end
@@ -50,6 +50,7 @@ do
     -- A line break would split the reply in two.
     local text = "ERR --strict-scripts refuses '" .. name:sub(1, 64) .. "': " .. reason
     text = text .. '; a gateway with --strict-scripts=false would run it on this server alone'
-    return {err = (text:gsub('[^ -~]', '?'))}
+    refusal = {err = (text:gsub('[^ -~]', '?'))}
+    return refusal
   end
 end
