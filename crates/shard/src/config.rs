@@ -22,9 +22,8 @@ pub struct Config {
     /// Serves by the node's records alone if no server has confirmed the map within [`Self::map_wait`]. Restored
     /// storage then returns old rows and loses writes, until the map arrives. Default false.
     pub serve_by_records: bool,
-    /// Skips the comparison of written slots during a move's pause, so a change to a key that its `write` did not
-    /// name can be lost. Needed for slots that are written constantly and take over 2 s to compare. The setting
-    /// of a move's target counts. Default false.
+    /// Skips the comparison of all rows during a move's pause, so a change to a key that no `write` named can be
+    /// lost. Needed for slots that take over 2 s to compare. The setting of a move's target counts. Default false.
     pub trust_named_keys: bool,
     /// Allows a listener on another address than loopback without TLS. Anyone who reaches it can then read and erase
     /// the node's rows. Default false.

@@ -64,7 +64,7 @@ impl Metrics {
             (
                 "mismatches",
                 &self.mismatches,
-                "Incoming copies that differed from their source",
+                "Pages of incoming copies that differed from their source",
             ),
             (
                 "refused_accesses",

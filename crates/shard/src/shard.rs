@@ -76,7 +76,7 @@ impl<S: Storage> Shard<S> {
 
     /// As [`Self::read`], and `write` may change the rows of `keys`. It must make that durable before it returns.
     ///
-    /// Name every key that it stores or deletes. A move that finds another change copies the slot again. Writes of one
+    /// Name every key that it stores or deletes. A move repairs any other change during its pause. Writes of one
     /// key run one after another, so `write` can read a row and then replace it. Once it has begun, it runs to its
     /// end even if the request is canceled.
     ///

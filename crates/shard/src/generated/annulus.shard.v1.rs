@@ -243,9 +243,9 @@ pub struct ReadResponse {
     /// The page's keys that have changed or are being written, sorted.
     #[prost(bytes = "bytes", repeated, tag = "8")]
     pub unsettled: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// How many writes of the slot had ended before anything was read. Version 0.6.0 does not count them.
-    #[prost(uint64, optional, tag = "9")]
-    pub writes: ::core::option::Option<u64>,
+    /// The number of the slot's newest change, which `rows` may lack.
+    #[prost(uint64, tag = "9")]
+    pub newest_change: u64,
     /// How long the source's throttle has delayed this response.
     #[prost(uint64, tag = "10")]
     pub throttled_micros: u64,
@@ -267,11 +267,11 @@ pub enum Step {
     Confirm = 6,
     /// On the target: apply the changes, and compare all rows.
     Verify = 7,
-    /// On the target: apply the changes so far, without a throttle. Fails if STEP_FINISH would take too long.
+    /// On the target: apply the changes while their backlog shrinks, without a throttle. Fails if STEP_FINISH would take too long.
     Sync = 8,
     /// On the source: stop serving, and wait for running requests.
     Fence = 9,
-    /// On the target: apply the last changes, and compare the slots that were written since STEP_VERIFY.
+    /// On the target: apply the last changes, and compare all rows again.
     Finish = 10,
     /// On the source: serve again. STEP_CANCEL also stops tracking changes.
     Unfence = 11,

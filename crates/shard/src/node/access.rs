@@ -38,7 +38,6 @@ pub(crate) struct Call {
 pub(super) struct Activity {
     running: usize,
     writing: BTreeSet<Bytes>,
-    ended_writes: u64,
     detached_writes: u64,
 }
 
@@ -63,11 +62,6 @@ impl Live {
             .get(&slot)
             .into_iter()
             .flat_map(|slot| &slot.writing)
-    }
-
-    /// How many writes of `slot` have ended since the start.
-    pub(crate) fn ended_writes(&self, slot: Slot) -> u64 {
-        self.activity.get(&slot).map_or(0, |slot| slot.ended_writes)
     }
 
     fn detached_writes(&self, slot: Option<Slot>) -> (u64, u64) {
@@ -208,7 +202,6 @@ impl Drop for Access {
         for key in &self.written {
             activity.writing.remove(key);
         }
-        activity.ended_writes += u64::from(!self.written.is_empty());
         if activity.running == 0 && !live.records.get(self.slot).is_serving() {
             self.node.idle.notify_waiters();
         }

@@ -39,7 +39,7 @@ use crate::{
     locks::{Locks, lock},
     metrics::Metrics,
     records::Records,
-    transfer::{Progress, Throttle},
+    transfer::{FencedRows, Progress, Throttle},
 };
 
 pub(crate) struct Node {
@@ -67,6 +67,7 @@ pub(crate) struct Live {
     pub(crate) tracker: Tracker,
     /// The incoming copies that are complete. A restart forgets them, so they are copied again.
     pub(crate) copies: HashMap<Slot, Progress>,
+    pub(crate) fenced_rows: FencedRows,
     activity: HashMap<Slot, access::Activity>,
     /// The slots whose rows are from before the start, until a server has confirmed the map. They are not served.
     unconfirmed: HashSet<Slot>,
@@ -91,6 +92,7 @@ impl Node {
             records: Arc::new(records),
             tracker: Tracker::new(config.max_tracked_bytes, &metrics),
             copies: HashMap::new(),
+            fenced_rows: FencedRows::default(),
             activity: HashMap::new(),
             detached_writes: 0,
         };

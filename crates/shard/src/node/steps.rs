@@ -9,7 +9,7 @@ use crate::{
     error::{StepResult, copy_again, fail, storage_failed},
     records::Records,
     storage::first_with_rows,
-    transfer::Pull,
+    transfer::{Pull, expect_unchanged},
     wire::{Record, State, Step},
 };
 
@@ -19,9 +19,14 @@ fn stop_tracking(order: &Order, live: &mut Live) {
     live.tracker.stop(&order.scope);
 }
 
+fn forget_fenced_rows(order: &Order, live: &mut Live) {
+    live.fenced_rows.forget(&order.scope);
+}
+
 /// Also forgets incoming copies and what the node started with, since the rows are about to change or serve.
 fn forget_moves(order: &Order, live: &mut Live) {
     stop_tracking(order, live);
+    forget_fenced_rows(order, live);
     for slot in &order.scope {
         live.copies.remove(slot);
         live.unconfirmed.remove(slot);
@@ -61,6 +66,7 @@ impl Node {
             }
             Step::Confirm => self.commit(order, confirm, nothing).await,
             Step::Copy => {
+                expect_unchanged(self, &order.slots).await?;
                 self.commit(order, stage_copy, forget_moves).await?;
                 self.pull(order, async |pull| pull.copy().await).await
             }
@@ -74,7 +80,7 @@ impl Node {
                     .await
             }
             Step::Fence => {
-                self.commit(order, fence, nothing).await?;
+                self.commit(order, fence, forget_fenced_rows).await?;
                 self.unless_superseded(order, async {
                     self.wait_idle(&order.slots).await;
                     Ok(())
@@ -92,6 +98,7 @@ impl Node {
             Step::Activate => self.open(order, activate).await,
             Step::Retain => self.commit(order, retain, stop_tracking).await,
             Step::Erase => {
+                expect_unchanged(self, &order.slots).await?;
                 self.commit(order, stage_erasure, forget_moves).await?;
                 self.pull(order, async |pull| pull.erase().await).await?;
                 self.commit(order, end_erasure, nothing).await

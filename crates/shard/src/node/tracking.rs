@@ -136,6 +136,11 @@ impl Tracker {
 }
 
 impl Marks {
+    /// The newest change's number, or 0.
+    pub(crate) fn newest(&self) -> u64 {
+        self.keys.last_key_value().map_or(0, |(number, _)| *number)
+    }
+
     pub(crate) fn oldest_first(&self) -> impl ExactSizeIterator<Item = (u64, &Bytes)> {
         self.keys.iter().map(|(number, key)| (*number, key))
     }

@@ -69,7 +69,7 @@ struct Reading<'a> {
 }
 
 impl Reading<'_> {
-    /// Checks the request, and notes the slot's state and writes. Only a mover's step may store a token.
+    /// Checks the request, and notes the slot's state. Only a mover's step may store a token.
     fn admit(&mut self, live: &Live) -> StepResult {
         let (records, slot) = (&live.records, self.slot);
         records.check_identity(&self.request.address.clone().unwrap_or_default())?;
@@ -85,7 +85,6 @@ impl Reading<'_> {
             ));
         }
         self.is_fenced = record.state() == State::Fenced;
-        self.response.writes = Some(live.ended_writes(slot));
         Ok(())
     }
 
@@ -102,10 +101,9 @@ impl Reading<'_> {
         let mut live = self.node.live();
         self.admit(&live)?;
         self.response.is_quiet = self.is_fenced && live.is_idle(slot);
-        let marks = live
-            .tracker
-            .pending(slot, *tracking, *acknowledged)?
-            .oldest_first();
+        let marks = live.tracker.pending(slot, *tracking, *acknowledged)?;
+        self.response.newest_change = marks.newest();
+        let marks = marks.oldest_first();
         let pending = marks.len();
         let batch: Vec<_> = marks
             .take(MAX_CHANGES)
@@ -190,6 +188,10 @@ impl Reading<'_> {
             if !unsettled.contains(key.as_slice()) {
                 digest.add(hash);
             }
+        }
+        if self.is_fenced && unsettled.is_empty() {
+            let (mut live, next) = (self.node.live(), self.response.next.clone());
+            live.fenced_rows.add_page(slot, from, next, digest);
         }
         self.response.digest = digest.bytes();
         self.response.unsettled = unsettled.into_iter().collect();

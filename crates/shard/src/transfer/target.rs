@@ -7,6 +7,7 @@ use annulus_ring::Slot;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::Instant;
+use tracing::warn;
 
 use super::digest::{Digest, row_hash};
 use crate::{
@@ -15,14 +16,14 @@ use crate::{
     error::{StepResult, at_node, at_row, copy_again, fail, storage_failed},
     locks::Locked,
     node::{Node, Order},
-    storage::{self, BATCH_BYTES},
+    storage::{self, BATCH_BYTES, row_cost},
     wire::{self, ReadResponse, State, read_request::Page},
 };
 
 /// How often a long step fetches the changes of its complete slots, so that they fit the source's memory.
 const CHANGES_INTERVAL: Duration = Duration::from_millis(500);
-/// Writes may outrun a slot that still serves. The rest of its changes then wait for the fence.
-const MAX_BATCHES_WHILE_SERVING: usize = 64;
+/// After this many bytes of changes, a slot may take much longer to compare than its verification did.
+const MAX_UNMEASURED_BYTES: usize = 16 << 20;
 /// How many slots fetch their changes, or are compared in a pause, at once.
 const CONCURRENT_SLOTS: usize = 8;
 /// The longest that comparing one slot may add to a pause.
@@ -35,32 +36,16 @@ const MAX_MOVE_COMPARISON: Duration = Duration::from_secs(20);
 pub(crate) struct Progress {
     tracking: u64,
     acknowledged: u64,
-    /// The source's count of the slot's writes at the last changes.
-    writes: Option<u64>,
-    verified: Verification,
-}
-
-/// A comparison of all rows of a slot.
-#[derive(Clone, Copy, Default)]
-struct Verification {
-    /// The source's count of the slot's writes before the first row was read.
-    writes: Option<u64>,
-    /// Without the waits for throttles.
-    took: Duration,
-}
-
-impl Progress {
-    /// Whether a write may have changed a key that it did not name, after that key was compared.
-    fn is_written_since_verification(&self) -> bool {
-        self.writes.is_none() || self.writes != self.verified.writes
-    }
+    /// How long its verification took, without the waits for throttles.
+    comparison: Duration,
+    /// The changes that it has received since.
+    unmeasured_bytes: usize,
 }
 
 /// One compared page.
 struct Compared {
     next: Option<Bytes>,
     bytes: usize,
-    writes: Option<u64>,
     took: Duration,
 }
 
@@ -128,69 +113,70 @@ impl Pull {
 
     /// Compares every row with the source's, page by page.
     pub(crate) async fn verify(&self) -> StepResult {
-        self.fetch_changes(&self.order.slots, false).await?;
+        self.catch_up().await?;
         let mut synced_at = Instant::now();
         for &slot in &self.order.slots {
-            let (mut next, mut verified) = (Some(Bytes::new()), Verification::default());
+            let (mut next, mut took) = (Some(Bytes::new()), Duration::ZERO);
             while let Some(from) = next.take() {
                 let began = Instant::now();
                 self.node.throttle.yield_to_pause().await;
                 let limit = self.node.throttle.page_bytes();
                 let page = self.compare_page(slot, from, limit).await?;
                 next = page.next;
-                verified.writes = verified.writes.or(page.writes);
-                verified.took += page.took;
+                took += page.took;
                 self.node.throttle.pay(page.bytes, began).await;
                 self.sync_if_due(&self.order.slots, &mut synced_at).await?;
             }
             let mut live = self.node.live();
             live.copies
                 .entry(slot)
-                .and_modify(|copy| copy.verified = verified);
+                .and_modify(|copy| (copy.comparison, copy.unmeasured_bytes) = (took, 0));
         }
         Ok(())
     }
 
     /// Applies the changes so far, and fails if [`Self::finish`] would make the pause too long.
     pub(crate) async fn prepare_fence(&self) -> StepResult {
-        self.fetch_changes(&self.order.slots, false).await?;
-        self.slots_to_compare().map(drop)
+        self.catch_up().await?;
+        if self.node.config.trust_named_keys {
+            return Ok(());
+        }
+        let mut total = Duration::ZERO;
+        for &slot in &self.order.slots {
+            let took = self.predict_comparison(slot).await?;
+            if took > MAX_SLOT_COMPARISON {
+                return pause_too_long(&format!("slot {slot}"), took, MAX_SLOT_COMPARISON);
+            }
+            total += took;
+            if total > MAX_MOVE_COMPARISON {
+                return pause_too_long("the move's slots", total, MAX_MOVE_COMPARISON);
+            }
+        }
+        Ok(())
     }
 
-    /// Applies the last changes of the fenced source. Those cover only the keys that writes have named, so it then
-    /// compares the written slots again, at full speed.
+    /// Applies the last changes of the fenced source. Those cover only the keys that writes have named, and the
+    /// source cannot know which slots were changed in other ways, so it then compares them all at full speed.
     pub(crate) async fn finish(&self) -> StepResult {
         self.fetch_changes(&self.order.slots, true).await?;
-        let slots = stream::iter(self.slots_to_compare()?).map(Ok);
+        if self.node.config.trust_named_keys {
+            return Ok(());
+        }
+        let slots = stream::iter(self.order.slots.clone()).map(Ok);
         let compare = |slot| self.compare_fenced(slot);
         slots
             .try_for_each_concurrent(CONCURRENT_SLOTS, compare)
             .await
     }
 
-    /// The slots that the pause must compare. Fails if their verification shows that this would take too long.
-    fn slots_to_compare(&self) -> StepResult<Vec<Slot>> {
-        let (mut slots, mut total) = (Vec::new(), Duration::ZERO);
-        for &slot in &self.order.slots {
-            let progress = self.progress(slot)?;
-            if self.node.config.trust_named_keys || !progress.is_written_since_verification() {
-                continue;
-            }
-            let took = progress.verified.took;
-            if took > MAX_SLOT_COMPARISON {
-                return pause_too_long(&format!("slot {slot}"), took, MAX_SLOT_COMPARISON);
-            }
-            total += took;
-            slots.push(slot);
+    async fn predict_comparison(&self, slot: Slot) -> StepResult<Duration> {
+        let progress = self.progress(slot)?;
+        if progress.unmeasured_bytes <= MAX_UNMEASURED_BYTES {
+            return Ok(progress.comparison);
         }
-        if total > MAX_MOVE_COMPARISON {
-            return pause_too_long(
-                &format!("{} slots", slots.len()),
-                total,
-                MAX_MOVE_COMPARISON,
-            );
-        }
-        Ok(slots)
+        // A comparison reads the rows on both nodes.
+        let read = self.on_staged(slot, move |storage| time_scan(storage, slot));
+        Ok(progress.comparison.max(read.await? * 2))
     }
 
     async fn compare_fenced(&self, slot: Slot) -> StepResult {
@@ -202,20 +188,37 @@ impl Pull {
         Ok(())
     }
 
+    /// Repairs a page that differs. A new copy would differ again for as long as the unnamed changes go on.
     async fn compare_page(&self, slot: Slot, from: Bytes, limit: usize) -> StepResult<Compared> {
-        let (began, asked) = (Instant::now(), Page::DigestFrom(from.clone()));
-        let page = self
-            .read(slot, self.progress(slot)?, Some((asked, limit)))
-            .await?;
-        let (next, writes) = (page.next.clone(), page.writes);
-        let throttled = Duration::from_micros(page.throttled_micros);
-        let compare = move |storage: &dyn Storage| compare(storage, slot, &from, &page);
-        let bytes = self.count_mismatch(self.on_staged(slot, compare).await)?;
+        let (began, progress) = (Instant::now(), self.progress(slot)?);
+        let asked = Page::DigestFrom(from.clone());
+        let page = self.read(slot, progress, Some((asked, limit))).await?;
+        let (mut next, mut throttled) = (page.next.clone(), page.throttled_micros);
+        let first = from.clone();
+        let compare = move |storage: &dyn Storage| compare(storage, slot, &first, &page);
+        let (bytes, is_equal) = self.on_staged(slot, compare).await?;
+        if !is_equal {
+            self.node.metrics.mismatches.inc();
+            if self.node.config.trust_named_keys {
+                return self.forget_bad_copy(copy_again(format!(
+                    "its copy of slot {slot} differs from the source; check that every `write` names all keys \
+                     that it changes, or unset `Config::trust_named_keys`"
+                )));
+            }
+            warn!(%slot, "repairing a copy that differs from its source, as after a change that no `write` named");
+            let asked = Page::RowsFrom(from.clone());
+            let page = self.read(slot, progress, Some((asked, limit))).await?;
+            next.clone_from(&page.next);
+            throttled = throttled.saturating_add(page.throttled_micros);
+            let rows = self.on_staged(slot, move |storage| differences(storage, slot, &from, page));
+            self.forget_bad_copy(self.store(slot, rows.await?, true).await)?;
+        }
         Ok(Compared {
             next,
             bytes,
-            writes,
-            took: began.elapsed().saturating_sub(throttled),
+            took: began
+                .elapsed()
+                .saturating_sub(Duration::from_micros(throttled)),
         })
     }
 
@@ -227,31 +230,51 @@ impl Pull {
         Ok(())
     }
 
-    async fn fetch_changes(&self, slots: &[Slot], is_last: bool) -> StepResult {
-        let slots = stream::iter(slots.to_vec()).map(Ok);
-        let fetch = |slot| self.fetch_slot_changes(slot, is_last);
-        slots.try_for_each_concurrent(CONCURRENT_SLOTS, fetch).await
+    /// Fetches the backlog of changes for as long as it shrinks. If writes outrun that, the rest waits for the fence.
+    async fn catch_up(&self) -> StepResult {
+        let mut previous = usize::MAX;
+        loop {
+            let backlog = self.fetch_changes(&self.order.slots, false).await?;
+            if backlog <= BATCH_BYTES || backlog >= previous {
+                return Ok(());
+            }
+            previous = backlog;
+        }
     }
 
-    async fn fetch_slot_changes(&self, slot: Slot, is_last: bool) -> StepResult {
-        let mut progress = self.progress(slot)?;
-        for batch in 1.. {
+    /// Fetches the changes that each slot has so far, and returns their bytes.
+    async fn fetch_changes(&self, slots: &[Slot], is_last: bool) -> StepResult<usize> {
+        let fetch = |slot| self.fetch_slot_changes(slot, is_last);
+        let fetched = stream::iter(slots.to_vec()).map(fetch);
+        let fetched: Vec<usize> = fetched
+            .buffer_unordered(CONCURRENT_SLOTS)
+            .try_collect()
+            .await?;
+        Ok(fetched.iter().sum())
+    }
+
+    async fn fetch_slot_changes(&self, slot: Slot, is_last: bool) -> StepResult<usize> {
+        let (mut progress, mut goal, mut total) = (self.progress(slot)?, None, 0);
+        loop {
             let changes = self.read(slot, progress, None).await?;
             if is_last && !changes.is_quiet {
                 return fail(format!("the source has not fenced slot {slot}"));
             }
-            self.count_mismatch(self.store(slot, changes.rows, true).await)?;
-            (progress.acknowledged, progress.writes) = (changes.sequence, changes.writes);
+            let bytes: usize = changes.rows.iter().map(cost).sum();
+            self.forget_bad_copy(self.store(slot, changes.rows, true).await)?;
+            total += bytes;
+            progress.acknowledged = changes.sequence;
+            progress.unmeasured_bytes += bytes;
             self.node
                 .live()
                 .copies
                 .entry(slot)
                 .and_modify(|copy| *copy = progress);
-            if !changes.has_more_changes || (!is_last && batch >= MAX_BATCHES_WHILE_SERVING) {
-                break;
+            let has_reached_goal = changes.sequence >= *goal.get_or_insert(changes.newest_change);
+            if !changes.has_more_changes || (!is_last && has_reached_goal) {
+                return Ok(total);
             }
         }
-        Ok(())
     }
 
     fn progress(&self, slot: Slot) -> StepResult<Progress> {
@@ -264,9 +287,8 @@ impl Pull {
     }
 
     /// A copy that differs must not pass a later step.
-    fn count_mismatch<T>(&self, result: StepResult<T>) -> StepResult<T> {
+    fn forget_bad_copy<T>(&self, result: StepResult<T>) -> StepResult<T> {
         if result.as_ref().is_err_and(|error| error.copy_again) {
-            self.node.metrics.mismatches.inc();
             let mut live = self.node.live();
             live.copies
                 .retain(|slot, _| self.order.slots.binary_search(slot).is_err());
@@ -364,20 +386,63 @@ impl Pull {
     }
 }
 
+fn cost(row: &wire::Row) -> usize {
+    row_cost(&row.key, row.value.as_deref().unwrap_or_default())
+}
+
 fn pause_too_long<T>(slots: &str, took: Duration, limit: Duration) -> StepResult<T> {
     fail(format!(
-        "comparing {slots} again after the latest writes would pause requests for {took:.1?}, and the limit is \
-         {limit:?}; if every `write` names all keys that it changes, set `Config::trust_named_keys` on the nodes"
+        "comparing {slots} would pause requests for at least {took:.1?}, and the limit is {limit:?}; if rows \
+         change only in a `write` that names their keys, set `Config::trust_named_keys` on the nodes"
     ))
 }
 
-/// Compares the rows from `from` with the source's digest of them, and returns their bytes.
+/// How long it takes to hash the rows of `slot`. Stops once that is too long for a pause.
+fn time_scan(storage: &dyn Storage, slot: Slot) -> StepResult<Duration> {
+    let began = Instant::now();
+    let scanned = storage::scan(storage, slot, &[], &mut |key, value| {
+        std::hint::black_box(row_hash(key, value));
+        match began.elapsed() > MAX_SLOT_COMPARISON {
+            true => ControlFlow::Break(()),
+            false => ControlFlow::Continue(()),
+        }
+    });
+    scanned.map_err(storage_failed)?;
+    Ok(began.elapsed())
+}
+
+/// The changes that make the rows from `from` equal to the source's `page`.
+fn differences(
+    storage: &dyn Storage,
+    slot: Slot,
+    from: &[u8],
+    page: ReadResponse,
+) -> StepResult<Vec<wire::Row>> {
+    let ReadResponse { rows, next, .. } = page;
+    let mut changes: BTreeMap<Bytes, Option<Bytes>> = BTreeMap::new();
+    changes.extend(rows.into_iter().map(|row| (row.key, row.value)));
+    let scanned = storage::scan(storage, slot, from, &mut |key, value| {
+        if next.as_deref().is_some_and(|next| key >= next) {
+            return ControlFlow::Break(());
+        }
+        let wanted = changes.remove(key).flatten();
+        if wanted.as_deref() != Some(value) {
+            changes.insert(Bytes::copy_from_slice(key), wanted);
+        }
+        ControlFlow::Continue(())
+    });
+    scanned.map_err(storage_failed)?;
+    let rows = changes.into_iter();
+    Ok(rows.map(|(key, value)| wire::Row { key, value }).collect())
+}
+
+/// Returns the bytes of the rows from `from`, and whether they have the source's digest.
 fn compare(
     storage: &dyn Storage,
     slot: Slot,
     from: &[u8],
     page: &ReadResponse,
-) -> StepResult<usize> {
+) -> StepResult<(usize, bool)> {
     let (mut digest, mut bytes) = (Digest::default(), 0);
     let scanned = storage::scan(storage, slot, from, &mut |key, value| {
         if page.next.as_deref().is_some_and(|next| key >= next) {
@@ -394,11 +459,5 @@ fn compare(
         ControlFlow::Continue(())
     });
     scanned.map_err(storage_failed)?;
-    if digest.bytes() != page.digest {
-        return copy_again(format!(
-            "its copy of slot {slot} differs from the source; check that every `write` names all keys that it \
-             changes"
-        ));
-    }
-    Ok(bytes)
+    Ok((bytes, digest.bytes() == page.digest))
 }

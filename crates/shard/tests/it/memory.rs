@@ -23,8 +23,9 @@ pub struct Disk {
     /// `apply` reports success and stores nothing.
     pub is_lossy: bool,
     pub is_full: bool,
-    /// The next `scan` takes this long, or fails with this error.
+    /// The next `scan` from the start of a slot takes this long.
     pub scan_time: Duration,
+    /// The next `scan` fails with this error.
     pub scan_error: Option<BoxError>,
     boot: u64,
 }
@@ -110,8 +111,10 @@ impl Memory {
 impl Storage for Memory {
     /// Takes the lock for each row, so that a scan is no snapshot.
     fn scan(&self, slot: Slot, from: &[u8], visit: &mut Visitor<'_>) -> Result<(), BoxError> {
-        let time = std::mem::take(&mut self.disk().scan_time);
-        std::thread::sleep(time);
+        if from.is_empty() {
+            let time = std::mem::take(&mut self.disk().scan_time);
+            std::thread::sleep(time);
+        }
         self.disk().scan_error.take().map_or(Ok(()), Err)?;
         let mut from = from.to_vec();
         loop {

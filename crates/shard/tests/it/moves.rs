@@ -16,7 +16,9 @@ use crate::{
     memory::{Release, hold},
     rig::{
         MOVING, Node, UNTIL_VERIFIED, WHOLE_MOVE, cut_off, key, keys, metric, ring, slot_of, until,
+        within,
     },
+    unnamed::ring_with,
 };
 
 /// Starts a write of `new`, cancels its call, and leaves its closure waiting just before it stores the row.
@@ -197,17 +199,52 @@ async fn changes_beyond_their_memory_start_the_copy_again() {
 }
 
 #[tokio::test]
-async fn verification_finds_a_row_that_differs_is_missing_or_is_extra() {
-    for (number, value) in [(0, Some("other")), (0, None), (1, Some("extra"))] {
-        let (servers, [a, b]) = ring().await;
-        a.put(&key(MOVING, 0), "row").await.unwrap();
-        servers.run(&[Copy], 0).await;
-        let change = (key(MOVING, number).into(), value.map(Bytes::from));
-        b.storage.apply(MOVING, &[change]).unwrap();
-        assert!(servers.attempt(CatchUp, 0).await.unwrap_err().copy_again);
-        assert!(servers.attempt(Fence, 0).await.unwrap_err().copy_again);
-        assert_eq!(metric(&b, "annulus_shard_mismatches_total"), 1);
+async fn a_backlog_is_sent_before_the_fence_even_if_it_grows_meanwhile() {
+    let (servers, [a, b]) = ring_with(true).await;
+    servers.run(&UNTIL_VERIFIED, 0).await;
+    let (rows, value): (Vec<_>, _) = (keys(MOVING).take(73).collect(), "x".repeat(1 << 20));
+    for key in &rows[..70] {
+        a.put(key, &value).await.unwrap();
     }
+    let (hold, mut release) = hold();
+    b.storage.disk().hold = Some(hold);
+    let fence = tokio::spawn(servers.attempt(Fence, 0));
+    release.reached().await;
+    for key in &rows[70..] {
+        a.put(key, &value).await.unwrap();
+    }
+    // The source can then not record its fence, so the target has only what it was sent before.
+    a.storage.disk().is_full = true;
+    drop(release);
+    fence.await.unwrap().unwrap_err();
+    assert_eq!(b.storage.disk().contents.rows.len(), rows.len());
+}
+
+#[tokio::test]
+async fn a_slot_is_fenced_although_writes_outrun_its_target() {
+    let (servers, [a, b]) = ring_with(true).await;
+    servers.run(&UNTIL_VERIFIED, 0).await;
+    let (mut rows, value) = (keys(MOVING).take(3).cycle(), "x".repeat(1 << 20));
+    for key in rows.by_ref().take(3) {
+        a.put(&key, &value).await.unwrap();
+    }
+    let (first, mut release) = hold();
+    b.storage.disk().hold = Some(first);
+    let fence = tokio::spawn(servers.attempt(Fence, 0));
+    // Each batch waits until its row has changed again.
+    within(async {
+        loop {
+            release.reached().await;
+            if a.put(&rows.next().unwrap(), &value).await.is_err() {
+                break drop(release);
+            }
+            let (next, next_release) = hold();
+            b.storage.disk().hold = Some(next);
+            release = next_release;
+        }
+    })
+    .await;
+    fence.await.unwrap().unwrap();
 }
 
 #[tokio::test]
