@@ -204,6 +204,35 @@ impl Records {
         self.all_slots().filter(is_revoked).collect()
     }
 
+    /// Whether `map` gives the node `own` a slot whose rows it neither has nor is receiving.
+    pub(crate) fn lacks_slot_of(&self, map: &Lookup, own: &str) -> bool {
+        let snapshot = map.snapshot();
+        let is_owned = |slot: &Slot| {
+            let owner = map.read_list(*slot).first();
+            let owner = owner.and_then(|owner| map.member(*owner));
+            owner.is_some_and(|owner| owner.node_id.as_str() == own)
+        };
+        let is_missing = |slot: Slot| {
+            let Some(record) = self.slots.get(slot.index()) else {
+                return true;
+            };
+            match record.state() {
+                State::Staged | State::Fenced => false,
+                State::Serving => record.is_revoked,
+                // An older map does not know that the slot has left.
+                State::Absent | State::Retained => {
+                    (snapshot.generation, snapshot.epoch) >= record.as_of()
+                }
+            }
+        };
+        snapshot
+            .layout
+            .slots
+            .slots()
+            .filter(is_owned)
+            .any(is_missing)
+    }
+
     /// The records of `slots`, without those that say no more than the message's `token`.
     pub(crate) fn message(&self, slots: impl Iterator<Item = Slot>) -> wire::Records {
         let token = self.slots.iter().map(|record| record.token()).min();

@@ -9,7 +9,7 @@ use annulus_mover::{Audit, Finding, Member, Token};
 use futures::{StreamExt as _, stream};
 use tokio::time::timeout;
 
-use super::{CONCURRENT_NODES, ShardMover};
+use super::{CONCURRENT_NODES, ShardMover, expect_one_replica};
 use crate::{
     error::{StepResult, fail},
     locks::lock,
@@ -20,6 +20,16 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(mover: &ShardMover, audit: &Audit) -> Vec<Finding> {
     let map = &audit.map;
+    if let Err(error) = expect_one_replica(map) {
+        // `members` has no node, because none can be activated.
+        let owner = map.groups.iter().find_map(|group| group.new.first());
+        let finding = owner.map(|node| Finding {
+            node: node.clone(),
+            diverged: true,
+            message: error.message,
+        });
+        return finding.into_iter().collect();
+    }
     let reads: Vec<_> = map
         .members
         .iter()
@@ -65,9 +75,9 @@ pub(super) async fn run(mover: &ShardMover, audit: &Audit) -> Vec<Finding> {
         if !found.is_empty() {
             findings.push(finding(member, true, found.join("; ")));
         } else if records.awaits_map && !owned_slots(audit, member).is_empty() {
-            let message = "it refuses requests, because no server has confirmed its map since it started; \
-                           check its endpoints";
-            findings.push(finding(member, false, message.to_owned()));
+            let message = "it serves none of its slots, because no server has confirmed its map since it \
+                           started; check its endpoints, and do not recover the ring";
+            findings.push(finding(member, true, message.to_owned()));
         }
     }
     findings

@@ -192,12 +192,7 @@ impl Perform for ShardMover {
     const AUDITS: bool = true;
 
     async fn perform(&self, task: &Task) -> Result<Output, TaskError> {
-        if task.rf != 1 {
-            return fail(format!(
-                "ring {} has {} replicas, but annulus-shard supports only one",
-                task.ring, task.rf
-            ));
-        }
+        expect_one_replica(task)?;
         let mut output = Output {
             cursor: (task.kind == TaskKind::Fence).then(|| task.token.to_string()),
             ..Output::default()
@@ -243,6 +238,17 @@ impl Perform for ShardMover {
     async fn audit(&self, audit: &Audit) -> Vec<Finding> {
         audit::run(self, audit).await
     }
+}
+
+fn expect_one_replica(task: &Task) -> StepResult {
+    if task.rf == 1 {
+        return Ok(());
+    }
+    fail(format!(
+        "ring {} has {} replicas, but annulus-shard supports only one, so no node serves; create a ring with \
+         `--rf 1` instead",
+        task.ring, task.rf
+    ))
 }
 
 /// Reads the cursor in which a fence passes its token to the activation.

@@ -7,6 +7,7 @@ use std::{
 };
 
 use annulus_client::{Client, Source};
+use annulus_daemon::Readiness;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
@@ -19,6 +20,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 impl Node {
     pub(crate) fn awaits_map(&self) -> bool {
         !self.live().unconfirmed.is_empty()
+    }
+
+    /// Whether a deploy may go on to the next node.
+    pub(crate) fn readiness(&self) -> Readiness {
+        if self.awaits_map() {
+            return Err("no server has confirmed the map since the start");
+        }
+        let records = self.records();
+        match self.client.current() {
+            Some(map) if records.lacks_slot_of(&map, self.config.node.as_str()) => {
+                Err("the map gives this node a slot that its storage has no data for")
+            }
+            None if records.identity.is_none() && !self.client.status().ring_unknown => {
+                Err("the storage is new, and no map shows yet whether this node has slots")
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Waits for the confirmation for at most `map_wait`, and after that in the background.

@@ -57,12 +57,8 @@ impl Node {
                 let track = |order: &Order, live: &mut Live| {
                     live.tracker.start(&order.slots, order.tracking)
                 };
-                let check = |_: &Self, order: &Order, records: &mut Records| {
-                    records.is_filing_checked = true;
-                    order.expect(records, "serving", Record::is_serving)
-                };
                 self.check_filing(order).await?;
-                self.commit(order, check, track).await
+                self.commit(order, begin_move, track).await
             }
             Step::Confirm => self.commit(order, confirm, nothing).await,
             Step::Copy => {
@@ -229,6 +225,24 @@ fn assign(node: &Node, order: &Order, records: &mut Records) -> StepResult {
     Ok(())
 }
 
+/// Tracking is only in memory, so after a start every move from this node begins here.
+fn begin_move(node: &Node, order: &Order, records: &mut Records) -> StepResult {
+    order.expect(records, "serving", Record::is_serving)?;
+    let live = node.live();
+    if order
+        .slots
+        .iter()
+        .any(|slot| live.unconfirmed.contains(slot))
+    {
+        return fail(
+            "no server has confirmed its map since it started, so its rows may be from a backup; check its \
+             endpoints",
+        );
+    }
+    records.is_filing_checked = true;
+    Ok(())
+}
+
 fn confirm(_: &Node, order: &Order, records: &mut Records) -> StepResult {
     order.expect(records, "serving or fenced", Record::is_source)
 }
@@ -290,15 +304,17 @@ fn finish_copy(node: &Node, order: &Order, records: &mut Records) -> StepResult 
     Ok(())
 }
 
-fn activate(_: &Node, order: &Order, records: &mut Records) -> StepResult {
+fn activate(node: &Node, order: &Order, records: &mut Records) -> StepResult {
     // A storage that was restored to the middle of this move has the slots staged too.
     let expected = "serving, or staged with the source's last writes";
     order.expect(records, expected, |record| {
         record.is_serving() || record.is_final
     })?;
     let expected = "the rows of this move; the storage may have been restored, see `annulus check`";
-    order.expect(records, expected, |record| {
-        record.is_final || record.activation() > order.fence
+    // These records still have the token of the task before this one.
+    order.expect(&node.records(), expected, |record| {
+        (record.is_final && Some(record.token()) >= order.fence)
+            || record.activation() > order.fence
     })?;
     records.update(&order.slots, |record| order.activate(record));
     Ok(())

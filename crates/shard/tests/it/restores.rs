@@ -7,8 +7,8 @@ use annulus_shard::{
         testing::{TestRing, TestRingConfig},
     },
     mover::{
-        Origin, Perform as _,
-        TaskKind::{Activate, Copy, Delete, Fence},
+        Audit, Origin, Perform as _,
+        TaskKind::{Activate, CatchUp, Copy, Delete, Fence},
     },
 };
 
@@ -111,7 +111,7 @@ async fn a_restarted_node_serves_once_it_has_the_map_of_its_own_cluster_or_is_re
         a.restart().await;
         if !is_confirmed {
             let is_reported = async || {
-                let findings = servers.findings(0, false).await;
+                let findings = servers.audit(0).await;
                 findings
                     .concat()
                     .contains("no server has confirmed its map")
@@ -119,6 +119,8 @@ async fn a_restarted_node_serves_once_it_has_the_map_of_its_own_cluster_or_is_re
             until(is_reported).await;
             assert!(matches!(a.get(&key).await, Err(Error::NotServed)));
             assert!(matches!(a.put(&key, "lost").await, Err(Error::NotServed)));
+            let error = servers.attempt(Copy, 0).await.unwrap_err();
+            assert!(error.message.contains("may be from a backup"), "{error}");
             servers.first_activation(Origin::Recovery).await.unwrap();
         }
         until(async || a.put(&key, "served").await.is_ok()).await;
@@ -130,16 +132,22 @@ async fn a_returning_slot_is_not_activated_on_storage_from_before_it_left() {
     let (servers, [mut a, _b]) = ring().await;
     let first_term = backup(&a);
     servers.run(&WHOLE_MOVE, 0).await;
+    servers.run(&[Copy, CatchUp, Fence], 1).await;
+    let earlier_move = backup(&a);
+    servers.run(&[Activate], 1).await;
+    servers.run(&WHOLE_MOVE, 0).await;
     servers.run(&UNTIL_VERIFIED, 1).await;
     let fenced = servers.attempt(Fence, 1).await.unwrap();
-    restore(&mut a, first_term).await;
-    until(async || {
-        let mut activate = servers.task(Activate, 1);
-        activate.cursor = fenced.cursor.clone().unwrap();
-        let error = servers.mover.perform(&activate).await.unwrap_err();
-        error.message.contains("expected the rows of this move")
-    })
-    .await;
+    for contents in [first_term, earlier_move] {
+        restore(&mut a, contents).await;
+        until(async || {
+            let mut activate = servers.task(Activate, 1);
+            activate.cursor = fenced.cursor.clone().unwrap();
+            let error = servers.mover.perform(&activate).await.unwrap_err();
+            error.message.contains("expected the rows of this move")
+        })
+        .await;
+    }
 }
 
 #[tokio::test]
@@ -211,6 +219,19 @@ async fn a_ring_with_other_hash_settings_or_several_replicas_is_refused() {
         let error = servers.mover.perform(&task).await.unwrap_err();
         assert!(error.message.contains(expected), "{error}");
     }
+}
+
+#[tokio::test]
+async fn the_audit_of_a_ring_with_several_replicas_says_that_no_node_serves() {
+    let (servers, _nodes) = ring().await;
+    let mut map = servers.task(Copy, 0);
+    (map.rf, map.members) = (3, Vec::new());
+    let fenced_slots = Vec::new();
+    let findings = servers.mover.audit(&Audit { map, fenced_slots }).await;
+    assert!(
+        findings[0].diverged && findings[0].message.contains("`--rf 1`"),
+        "{findings:?}"
+    );
 }
 
 #[tokio::test]

@@ -286,10 +286,6 @@ impl Servers {
 
     /// The findings that contradict a map in which the member `owner` has the moving slot.
     pub async fn audit(&self, owner: usize) -> Vec<String> {
-        self.findings(owner, true).await
-    }
-
-    pub async fn findings(&self, owner: usize, diverged: bool) -> Vec<String> {
         let group = |slot, member: usize| Group {
             slots: vec![slot],
             old: Vec::new(),
@@ -305,7 +301,7 @@ impl Servers {
         };
         let findings = self.mover.audit(&audit).await.into_iter();
         findings
-            .filter(|finding| finding.diverged == diverged)
+            .filter(|finding| finding.diverged)
             .map(|finding| format!("{}: {}", finding.node, finding.message))
             .collect()
     }
