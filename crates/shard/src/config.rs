@@ -1,6 +1,9 @@
 //! A node's settings.
 
-use std::{num::NonZeroU64, time::Duration};
+use std::{
+    num::{NonZeroU64, NonZeroUsize},
+    time::Duration,
+};
 
 use annulus_ring::NodeId;
 
@@ -16,6 +19,9 @@ pub struct Config {
     /// The memory for keys that have changed during moves. Each takes its length plus 128 bytes, and a move
     /// that exceeds the limit copies again. Default 32 MiB.
     pub max_tracked_bytes: usize,
+    /// How many closures of `write` may run at once, and how many of `read`. The others wait, or are refused as
+    /// [`Error::Overloaded`](crate::Error::Overloaded). Default 32.
+    pub max_running_closures: NonZeroUsize,
     /// How long [`Shard::open`](crate::Shard::open) waits for a server to confirm the map, by which a node that has
     /// slots recognizes storage that was restored from before a move. Default 3 s.
     pub map_wait: Duration,
@@ -38,6 +44,7 @@ impl Config {
             node,
             move_bytes_per_second: NonZeroU64::new(64 << 20),
             max_tracked_bytes: 32 << 20,
+            max_running_closures: NonZeroUsize::new(32).unwrap_or(NonZeroUsize::MIN),
             map_wait: Duration::from_secs(3),
             serve_by_records: false,
             trust_named_keys: false,

@@ -43,6 +43,10 @@ pub enum Error {
     /// The node does not serve the keys, so the closure did not run. The caller's router repeats the request.
     #[error("this node does not serve the key now, as during or after a move; make the call again")]
     NotServed,
+    /// Other closures left no room for this one in time, so it did not run. The caller's router repeats the request.
+    /// A background job waits instead.
+    #[error("this node is overloaded, so the call did not run; make it again later")]
+    Overloaded,
     /// The request was routed by a key of another slot than the keys that its handler has named.
     #[error(
         "the request was routed to slot {routed}, but uses a key of slot {used}, which this node does not \
@@ -78,6 +82,7 @@ impl From<Error> for Status {
         match error {
             // The router repeats a sealed request at once, and the layer then holds or forwards it.
             Error::NotServed => refusal(Reason::Sealed, Epoch(0), None, &message),
+            Error::Overloaded => refusal(Reason::Unavailable, Epoch(0), None, &message),
             Error::WrongRoute { .. }
             | Error::NoKeys
             | Error::KeyTooLong(_)

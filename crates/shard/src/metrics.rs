@@ -18,6 +18,7 @@ pub(crate) struct Metrics {
     pub(crate) sent_bytes: Counter,
     pub(crate) mismatches: Counter,
     pub(crate) refused: Counter,
+    pub(crate) overloaded: Counter,
 }
 
 impl Metrics {
@@ -70,6 +71,11 @@ impl Metrics {
                 "refused_accesses",
                 &self.refused,
                 "Reads and writes of slots that were not served",
+            ),
+            (
+                "overloaded_accesses",
+                &self.overloaded,
+                "Reads and writes that were refused because too many others ran",
             ),
         ] {
             registry.register(name, help, counter.clone());

@@ -7,11 +7,11 @@ use annulus_ring::Slot;
 use annulus_security::Role;
 use bytes::Bytes;
 use prometheus_client::registry::Registry;
-use tokio::task::spawn_blocking;
+use tokio::{sync::oneshot, task::spawn_blocking};
 
 use crate::{
     BoxError, Config, Error, Server, StartError, Storage,
-    node::{Access, Node},
+    node::{Access, CALL, Call, Node},
     records::Records,
 };
 
@@ -20,6 +20,8 @@ pub struct Shard<S> {
     storage: Arc<S>,
     node: Arc<Node>,
     layer: ForwardLayer,
+    /// The call whose handler made this clone, and for which its writes count on any task.
+    origin: Option<Arc<Call>>,
 }
 
 impl<S: Storage> Shard<S> {
@@ -55,6 +57,7 @@ impl<S: Storage> Shard<S> {
             layer: ForwardLayer::new(client, name, node.clone()),
             storage,
             node,
+            origin: None,
         })
     }
 
@@ -68,10 +71,8 @@ impl<S: Storage> Shard<S> {
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
         read: impl FnOnce(&S, Slot) -> Result<T, BoxError> + Send + 'static,
     ) -> Result<T, Error> {
-        let access = self
-            .node
-            .admit_read(&keys.into_iter().collect::<Vec<_>>())?;
-        self.run(access, read).await
+        let slot = self.node.slot_of(&keys.into_iter().collect::<Vec<_>>())?;
+        self.run(self.node.admit_read(slot).await?, read).await
     }
 
     /// As [`Self::read`], and `write` may change the rows of `keys`. It must make that durable before it returns.
@@ -92,7 +93,8 @@ impl<S: Storage> Shard<S> {
             .into_iter()
             .map(|key| Bytes::copy_from_slice(key.as_ref()))
             .collect();
-        self.run(self.node.admit_write(keys).await?, write).await
+        let access = self.node.admit_write(keys, self.origin.as_deref());
+        self.run(access.await?, write).await
     }
 
     async fn run<T: Send + 'static>(
@@ -101,8 +103,13 @@ impl<S: Storage> Shard<S> {
         work: impl FnOnce(&S, Slot) -> Result<T, BoxError> + Send + 'static,
     ) -> Result<T, Error> {
         let storage = Arc::clone(&self.storage);
+        // The runtime may have no free thread until the caller has left.
+        let (caller, _present) = oneshot::channel::<()>();
         let result = spawn_blocking(move || {
             let access = access;
+            if caller.is_closed() {
+                return Err("the caller has left".into());
+            }
             work(&storage, access.slot)
         });
         result
@@ -130,6 +137,10 @@ impl<S> Clone for Shard<S> {
             storage: Arc::clone(&self.storage),
             node: Arc::clone(&self.node),
             layer: self.layer.clone(),
+            origin: CALL
+                .try_with(Arc::clone)
+                .ok()
+                .or_else(|| self.origin.clone()),
         }
     }
 }

@@ -6,13 +6,19 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
+use annulus_client::Deadline;
 use annulus_ring::Slot;
 use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::{Live, Node};
 use crate::{Error, MAX_KEY_BYTES, locks::Locked};
+
+/// The time within which a call without a deadline gets its refusal, as in the layer.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
     /// The request whose handler is running.
@@ -21,16 +27,15 @@ tokio::task_local! {
 
 /// What a request has done so far.
 ///
-/// A write outside any handler's own task is *detached*. It may belong to a task that this handler has spawned,
-/// so the request counts as having written if there was one.
+/// A write outside any handler's own task is *detached*. It may belong to a task that this handler has spawned, so
+/// it counts for the request if it is to the request's slot, or through a `Shard` that the handler has cloned.
 pub(crate) struct Call {
     /// The slot of its routing key.
     routed: Option<Slot>,
+    pub(crate) deadline: Option<Deadline>,
     has_written: AtomicBool,
-    /// Whether that slot has refused the handler itself. Detached writes to other slots are then irrelevant.
-    was_refused: AtomicBool,
-    /// The detached writes before it arrived, to that slot and to all slots.
-    detached_before: (u64, u64),
+    /// The detached writes before it arrived.
+    detached_before: u64,
 }
 
 /// The running accesses of one slot.
@@ -48,6 +53,7 @@ pub(crate) struct Access {
     /// Empty for a read.
     written: Vec<Bytes>,
     _keys: Option<Locked<Bytes>>,
+    _room: OwnedSemaphorePermit,
 }
 
 impl Live {
@@ -64,12 +70,13 @@ impl Live {
             .flat_map(|slot| &slot.writing)
     }
 
-    fn detached_writes(&self, slot: Option<Slot>) -> (u64, u64) {
-        let activity = slot.and_then(|slot| self.activity.get(&slot));
-        (
-            activity.map_or(0, |activity| activity.detached_writes),
-            self.detached_writes,
-        )
+    /// Those to `slot`, or without one those to any slot.
+    fn detached_writes(&self, slot: Option<Slot>) -> u64 {
+        let Some(slot) = slot else {
+            return self.detached_writes;
+        };
+        let activity = self.activity.get(&slot);
+        activity.map_or(0, |activity| activity.detached_writes)
     }
 }
 
@@ -79,41 +86,60 @@ impl Call {
         let routed = key.and_then(|key| live.records.slot_of(key));
         Self {
             routed,
+            deadline: None,
             has_written: AtomicBool::new(false),
-            was_refused: AtomicBool::new(false),
             detached_before: live.detached_writes(routed),
         }
     }
 
     /// Whether a repetition of the request could apply something twice.
     pub(crate) fn may_have_written(&self, node: &Node) -> bool {
-        let (to_slot, to_any) = node.live().detached_writes(self.routed);
         self.has_written.load(Ordering::Relaxed)
-            || match self.was_refused.load(Ordering::Relaxed) {
-                true => to_slot != self.detached_before.0,
-                false => to_any != self.detached_before.1,
-            }
+            || node.live().detached_writes(self.routed) != self.detached_before
     }
 }
 
+/// How long the current task may wait for its closure's turn. Half of a call's time stays for the closure. A
+/// background job has no limit, and neither has a call whose refusal would leave it applied in part.
+fn wait_limit() -> Option<Duration> {
+    let call = CALL.try_with(Arc::clone).ok()?;
+    let left = call.deadline.map_or(DEFAULT_TIMEOUT, Deadline::left);
+    (!call.has_written.load(Ordering::Relaxed)).then_some(left / 2)
+}
+
 impl Node {
-    /// Waits for earlier writes of `keys`, and admits a write of them.
+    /// Waits for earlier writes of `keys` and for room, and admits a write of them. It also counts for `origin`.
     pub(crate) async fn admit_write(
         self: &Arc<Self>,
         mut keys: Vec<Bytes>,
+        origin: Option<&Call>,
     ) -> Result<Access, Error> {
         keys.sort_unstable();
         keys.dedup();
         let slot = self.slot_of(&keys)?;
-        let locked = self.key_locks.lock(&keys).await;
-        self.admit(slot, keys, Some(locked))
+        let locks = self.key_locks.lock(&keys);
+        let turn = self.writes.enter(locks, wait_limit()).await;
+        let (locked, room) = turn.ok_or_else(|| self.overloaded())?;
+        let access = self.admit(slot, keys, Some(locked), room)?;
+        if let Some(call) = origin {
+            call.has_written.store(true, Ordering::Relaxed);
+        }
+        Ok(access)
     }
 
-    pub(crate) fn admit_read(self: &Arc<Self>, keys: &[impl AsRef<[u8]>]) -> Result<Access, Error> {
-        self.admit(self.slot_of(keys)?, Vec::new(), None)
+    /// The slot must exist.
+    pub(crate) async fn admit_read(self: &Arc<Self>, slot: Slot) -> Result<Access, Error> {
+        let turn = self.reads.enter(async {}, wait_limit()).await;
+        let ((), room) = turn.ok_or_else(|| self.overloaded())?;
+        self.admit(slot, Vec::new(), None, room)
     }
 
-    fn slot_of(&self, keys: &[impl AsRef<[u8]>]) -> Result<Slot, Error> {
+    fn overloaded(&self) -> Error {
+        self.metrics.overloaded.inc();
+        Error::Overloaded
+    }
+
+    pub(crate) fn slot_of(&self, keys: &[impl AsRef<[u8]>]) -> Result<Slot, Error> {
         let (records, mut first) = (self.records(), None);
         for key in keys.iter().map(AsRef::as_ref) {
             if key.len() > MAX_KEY_BYTES {
@@ -135,6 +161,7 @@ impl Node {
         slot: Slot,
         written: Vec<Bytes>,
         keys: Option<Locked<Bytes>>,
+        room: OwnedSemaphorePermit,
     ) -> Result<Access, Error> {
         let mut live = self.live();
         if !live.records.get(slot).is_serving() || live.unconfirmed.contains(&slot) {
@@ -154,6 +181,7 @@ impl Node {
             slot,
             written,
             _keys: keys,
+            _room: room,
         })
     }
 
@@ -163,16 +191,12 @@ impl Node {
             return Error::NotServed;
         };
         match (call.routed, used) {
-            (Some(routed), Some(used)) if routed == used => {
-                call.was_refused.store(true, Ordering::Relaxed)
-            }
             // The router would send every repetition to this node again.
-            (Some(routed), Some(used)) if !call.may_have_written(self) => {
-                return Error::WrongRoute { routed, used };
+            (Some(routed), Some(used)) if routed != used && !call.may_have_written(self) => {
+                Error::WrongRoute { routed, used }
             }
-            _ => {}
+            _ => Error::NotServed,
         }
-        Error::NotServed
     }
 
     /// Waits until no access to `slots` is running. They must not be serving.

@@ -4,6 +4,7 @@
 //! therefore either refused, or counted before a fence looks for it. No I/O happens under that mutex.
 
 mod access;
+mod capacity;
 mod filing;
 mod order;
 mod probe;
@@ -52,6 +53,9 @@ pub(crate) struct Node {
     /// Held while a step writes a slot's rows, until its blocking write has ended.
     pub(crate) row_locks: Locks<Slot>,
     key_locks: Locks<Bytes>,
+    /// Separate, so that slow writes do not hold up reads.
+    reads: capacity::Capacity,
+    writes: capacity::Capacity,
     live: Mutex<Live>,
     /// Held from reading the records until their successor is published.
     saving: Arc<tokio::sync::Mutex<()>>,
@@ -100,6 +104,8 @@ impl Node {
             storage,
             peers: Channels::new(client.node_dial(Dial::default())),
             throttle: Throttle::new(config.move_bytes_per_second),
+            reads: capacity::Capacity::new(config.max_running_closures),
+            writes: capacity::Capacity::new(config.max_running_closures),
             client,
             config,
             metrics,

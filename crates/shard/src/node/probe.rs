@@ -54,8 +54,11 @@ impl Node {
     ) -> Result<Reply, Status> {
         let wire::Row { key, value } = request.row.unwrap_or_default();
         let access = match request.is_write {
-            true => self.admit_write(vec![key.clone()]).await,
-            false => self.admit_read(&[&key]),
+            true => self.admit_write(vec![key.clone()], None).await,
+            false => match self.slot_of(&[&key]) {
+                Ok(slot) => self.admit_read(slot).await,
+                Err(error) => Err(error),
+            },
         };
         let mut reply = Reply::default();
         if matches!(access, Err(Error::NotServed)) {

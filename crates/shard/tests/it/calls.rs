@@ -17,8 +17,14 @@ use crate::{
 };
 
 /// The response's code, and whether a router would repeat the call.
-async fn call(node: &Node, routing_key: Option<&str>) -> (Code, bool) {
+pub async fn call(node: &Node, routing_key: Option<&str>) -> (Code, bool) {
+    call_within(node, routing_key, "30S").await
+}
+
+/// `timeout` has the form of gRPC's header.
+pub async fn call_within(node: &Node, routing_key: Option<&str>, timeout: &str) -> (Code, bool) {
     let mut metadata = tonic::metadata::MetadataMap::new();
+    metadata.insert("grpc-timeout", timeout.parse().unwrap());
     if let Some(key) = routing_key {
         metadata.insert_bin(headers::KEY, MetadataValue::from_bytes(key.as_bytes()));
     }
@@ -32,7 +38,7 @@ async fn call(node: &Node, routing_key: Option<&str>) -> (Code, bool) {
     (code, response.headers().contains_key(headers::REFUSED))
 }
 
-async fn serve<F>(node: &mut Node, servers: &Servers, handler: fn(Shard<Memory>, Servers) -> F)
+pub async fn serve<F>(node: &mut Node, servers: &Servers, handler: fn(Shard<Memory>, Servers) -> F)
 where
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
@@ -95,12 +101,12 @@ async fn a_handler_cannot_report_unavailable_after_it_has_written() {
 
 #[tokio::test]
 async fn a_write_in_a_spawned_task_counts_for_its_call_even_without_a_routing_key() {
-    for routing_key in [Some(key(MOVING, 0)), Some(key(Slot(1), 0)), None] {
+    for routing_key in [Some(key(MOVING, 0)), None] {
         let (servers, [mut a, _b]) = ring().await;
-        serve(&mut a, &servers, |shard, servers| async move {
-            tokio::spawn(write(shard.clone())).await.unwrap()?;
-            servers.run(&[Fence], 0).await;
-            Ok(tokio::spawn(write(shard)).await.unwrap()?)
+        // The handler makes no clone, as if its tasks shared one in an `Arc`.
+        serve(&mut a, &servers, |shard, _| async move {
+            tokio::spawn(write(shard)).await.unwrap()?;
+            Err(Status::unavailable("another service is down"))
         })
         .await;
         assert_eq!(
@@ -109,6 +115,23 @@ async fn a_write_in_a_spawned_task_counts_for_its_call_even_without_a_routing_ke
             "{routing_key:?}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_write_to_another_slot_counts_for_a_call_only_through_its_handlers_clone() {
+    let ((servers, [mut a, _b]), other) = (ring().await, key(Slot(1), 0));
+    serve(&mut a, &servers, |job, _| async move {
+        tokio::spawn(write(job)).await.unwrap()?;
+        Err(Status::unavailable("another service is down"))
+    })
+    .await;
+    assert_eq!(call(&a, Some(&other)).await, (Code::Unavailable, false));
+    serve(&mut a, &servers, |shard, _| async move {
+        tokio::spawn(write(shard.clone())).await.unwrap()?;
+        Err(Status::unavailable("another service is down"))
+    })
+    .await;
+    assert_eq!(call(&a, Some(&other)).await, (Code::Unknown, false));
 }
 
 #[tokio::test]

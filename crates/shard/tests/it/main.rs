@@ -8,6 +8,7 @@ mod filing;
 mod history;
 mod memory;
 mod moves;
+mod overload;
 mod restores;
 mod rig;
 mod tls;

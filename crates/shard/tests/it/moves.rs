@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Starts a write of `new`, cancels its call, and leaves its closure waiting just before it stores the row.
-async fn stuck_write(node: &Node, key: &str) -> Release {
+pub async fn stuck_write(node: &Node, key: &str) -> Release {
     let ((hold, mut release), key, shard) = (hold(), key.to_owned(), node.shard());
     let write = shard.write([key.clone()], move |storage, slot| {
         hold.wait();
