@@ -4,9 +4,10 @@ mod kills;
 mod load;
 mod rig;
 
-use std::{fs, time::Duration};
+use std::{env, fs, path::Path, process::Command, time::Duration};
 
 use annulus_counter::{node::Disk, subscriber::Counters};
+use annulus_shard::{Slot, Storage as _};
 use annulus_tests::{
     cluster::{CHANGE_TIMEOUT, Cluster, STARTUP_TIMEOUT, Setup},
     ports,
@@ -33,6 +34,28 @@ fn the_examples_storage_passes_the_conformance_suite() {
     let dir = tempfile::tempdir().unwrap();
     let open = || Disk::open(&dir.path().join("rows"));
     annulus_shard::conformance::check(open, |number| number.to_string().into()).unwrap();
+}
+
+/// Runs itself with a limit on the size of files, which stands in for the full disk.
+#[test]
+fn the_example_exits_when_its_disk_is_full() {
+    const FILE: &str = "COUNTER_FILE_TO_FILL";
+    if let Some(file) = env::var_os(FILE) {
+        let disk = Disk::open(Path::new(&file)).unwrap();
+        let row = ("key".into(), Some(vec![0; 16 << 20].into()));
+        println!("{:?}", disk.apply(Slot(0), &[row]));
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let ran = Command::new("sh")
+        .args(["-c", "trap '' XFSZ; ulimit -f 8192; exec \"$@\"", "sh"])
+        .arg(env::current_exe().unwrap())
+        .args(["--nocapture", "the_example_exits_when_its_disk_is_full"])
+        .env(FILE, dir.path().join("rows"))
+        .output()
+        .unwrap();
+    let says_why = String::from_utf8_lossy(&ran.stderr).contains("a write to the database failed");
+    assert!(ran.status.code() == Some(1) && says_why, "{ran:?}");
 }
 
 #[tokio::test]

@@ -27,7 +27,7 @@ impl Disk {
         let mut options = File::options();
         options.append(true).create(true).mode(0o600).open(path)?;
         let disk = Self(Database::builder().set_cache_size(32 << 20).create(path)?);
-        disk.apply(RECORDS, &[])?; // Creates the table.
+        disk.commit(RECORDS, &[])?; // Creates the table.
         Ok(disk)
     }
 
@@ -36,6 +36,19 @@ impl Disk {
         let table = self.0.begin_read()?.open_table(ROWS)?;
         let row = table.get((slot.0, key))?;
         Ok(row.map(|value| Bytes::copy_from_slice(value.value())))
+    }
+
+    fn commit(&self, slot: Slot, changes: &[Change]) -> Result {
+        let transaction = self.0.begin_write()?;
+        let mut table = transaction.open_table(ROWS)?;
+        for (key, value) in changes {
+            match value {
+                Some(value) => table.insert((slot.0, &key[..]), &value[..])?,
+                None => table.remove((slot.0, &key[..]))?,
+            };
+        }
+        drop(table);
+        Ok(transaction.commit()?)
     }
 
     fn count(&self, slot: Slot, key: &str) -> Result<u64> {
@@ -57,16 +70,7 @@ impl Storage for Disk {
     }
 
     fn apply(&self, slot: Slot, changes: &[Change]) -> Result {
-        let transaction = self.0.begin_write()?;
-        let mut table = transaction.open_table(ROWS)?;
-        for (key, value) in changes {
-            match value {
-                Some(value) => table.insert((slot.0, &key[..]), &value[..])?,
-                None => table.remove((slot.0, &key[..]))?,
-            };
-        }
-        drop(table);
-        Ok(transaction.commit()?)
+        self.commit(slot, changes).or_else(crate::exit_after)
     }
 
     fn load_records(&self) -> Result<Option<Bytes>> {
@@ -85,8 +89,7 @@ impl counter_server::Counter for Counter {
     async fn add(&self, request: Request<Keys>) -> Reply {
         let Keys { keys } = request.into_inner();
         let counts = self.0.write(keys.clone(), move |disk, slot| {
-            let mut counts = Vec::new();
-            let mut changes = Vec::new();
+            let (mut counts, mut changes) = (Vec::new(), Vec::new());
             for key in keys {
                 let count = disk.count(slot, &key)? + 1;
                 changes.push((key.into(), Some(count.to_string().into())));
