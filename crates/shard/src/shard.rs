@@ -72,7 +72,7 @@ impl<S: Storage> Shard<S> {
         read: impl FnOnce(&S, Slot) -> Result<T, BoxError> + Send + 'static,
     ) -> Result<T, Error> {
         let slot = self.node.slot_of(&keys.into_iter().collect::<Vec<_>>())?;
-        self.run(self.node.admit_read(slot).await?, read).await
+        self.read_slot(slot, read).await
     }
 
     /// As [`Self::read`], and `write` may change the rows of `keys`. It must make that durable before it returns.
@@ -95,6 +95,27 @@ impl<S: Storage> Shard<S> {
             .collect();
         let access = self.node.admit_write(keys, self.origin.as_deref());
         self.run(access.await?, write).await
+    }
+
+    /// The slots that this node serves now, in ascending order. Its storage can also have rows of others, which are
+    /// arriving or have left. A slot in a move's pause is on no node's list.
+    #[must_use]
+    pub fn slots(&self) -> Vec<Slot> {
+        let live = self.node.live();
+        let slots = live.records.all_slots();
+        slots.filter(|slot| live.serves(*slot)).collect()
+    }
+
+    /// As [`Self::read`], for one of [`Self::slots`].
+    ///
+    /// # Errors
+    /// [`Error`]. The slot may have left since it was listed.
+    pub async fn read_slot<T: Send + 'static>(
+        &self,
+        slot: Slot,
+        read: impl FnOnce(&S, Slot) -> Result<T, BoxError> + Send + 'static,
+    ) -> Result<T, Error> {
+        self.run(self.node.admit_read(slot).await?, read).await
     }
 
     async fn run<T: Send + 'static>(

@@ -57,6 +57,11 @@ pub(crate) struct Access {
 }
 
 impl Live {
+    pub(crate) fn serves(&self, slot: Slot) -> bool {
+        let is_serving = self.records.has(slot) && self.records.get(slot).is_serving();
+        is_serving && !self.unconfirmed.contains(&slot)
+    }
+
     pub(crate) fn is_idle(&self, slot: Slot) -> bool {
         self.activity
             .get(&slot)
@@ -127,7 +132,6 @@ impl Node {
         Ok(access)
     }
 
-    /// The slot must exist.
     pub(crate) async fn admit_read(self: &Arc<Self>, slot: Slot) -> Result<Access, Error> {
         let turn = self.reads.enter(async {}, wait_limit()).await;
         let ((), room) = turn.ok_or_else(|| self.overloaded())?;
@@ -164,7 +168,7 @@ impl Node {
         room: OwnedSemaphorePermit,
     ) -> Result<Access, Error> {
         let mut live = self.live();
-        if !live.records.get(slot).is_serving() || live.unconfirmed.contains(&slot) {
+        if !live.serves(slot) {
             drop(live);
             return Err(self.refuse(Some(slot)));
         }

@@ -13,7 +13,7 @@ use annulus_shard::{
 };
 
 use crate::{
-    memory::{Release, hold},
+    memory::{Memory, Release, hold},
     rig::{
         MOVING, Node, UNTIL_VERIFIED, WHOLE_MOVE, cut_off, key, keys, metric, ring, slot_of, until,
         within,
@@ -302,6 +302,25 @@ async fn a_slot_of_many_pages_moves_whole_and_is_then_erased() {
     assert!(a.storage.disk().contents.rows.is_empty());
     let sizes = servers.mover.sizes(&servers.task(Copy, 0)).await;
     assert_eq!(sizes[1].slots[&MOVING.0], 3_000 * 1_005);
+}
+
+#[tokio::test]
+async fn a_node_lists_and_reads_only_the_slots_that_it_serves() {
+    let ((servers, [a, b]), key) = (ring().await, key(MOVING, 0));
+    a.put(&key, "row").await.unwrap();
+    let lists = || (a.shard().slots(), b.shard().slots());
+    servers.run(&UNTIL_VERIFIED, 0).await;
+    assert_eq!(lists(), (vec![MOVING, Slot(1)], vec![]));
+    servers.run(&[Fence, Activate], 0).await;
+    assert_eq!(lists(), (vec![Slot(1)], vec![MOVING]));
+    let bytes = async |node: &Node, slot| {
+        let shard = node.shard();
+        shard.read_slot(slot, Memory::slot_bytes).await
+    };
+    assert_eq!(bytes(&b, MOVING).await.unwrap(), key.len() as u64 + 3);
+    for slot in [MOVING, Slot(2)] {
+        assert!(matches!(bytes(&a, slot).await, Err(Error::NotServed)));
+    }
 }
 
 #[tokio::test]
