@@ -12,9 +12,8 @@ use std::{
 use annulus_client::Deadline;
 use annulus_ring::Slot;
 use bytes::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
 
-use super::{Live, Node};
+use super::{Live, Node, capacity::Room};
 use crate::{Error, MAX_KEY_BYTES, locks::Locked};
 
 /// The time within which a call without a deadline gets its refusal, as in the layer.
@@ -53,7 +52,7 @@ pub(crate) struct Access {
     /// Empty for a read.
     written: Vec<Bytes>,
     _keys: Option<Locked<Bytes>>,
-    _room: OwnedSemaphorePermit,
+    _room: Room,
 }
 
 impl Live {
@@ -165,7 +164,7 @@ impl Node {
         slot: Slot,
         written: Vec<Bytes>,
         keys: Option<Locked<Bytes>>,
-        room: OwnedSemaphorePermit,
+        room: Room,
     ) -> Result<Access, Error> {
         let mut live = self.live();
         if !live.serves(slot) {

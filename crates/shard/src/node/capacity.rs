@@ -1,20 +1,37 @@
 //! Bounds the closures that run or wait. A closure that has begun cannot be canceled, so the others wait here,
 //! where a caller that leaves takes its closure along. A move's steps do not pass through here.
 
-use std::{num::NonZeroUsize, sync::Arc, time::Duration};
+use std::{
+    num::NonZeroUsize,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
-    time::timeout,
+    time::{Instant, timeout, timeout_at},
 };
+
+use crate::locks::lock;
 
 /// Bounds the memory of waiting calls that have long deadlines.
 const MAX_WAITING_CALLS: usize = 4_096;
+/// How many closures run while the node makes way for a move, and for how long.
+const NARROW_ROOM: usize = 2;
+const NARROW_TIME: Duration = Duration::from_secs(3);
+
+/// One running closure's share of the room.
+pub(super) struct Room {
+    _running: OwnedSemaphorePermit,
+    _narrow: Option<OwnedSemaphorePermit>,
+}
 
 /// The room for one kind of closure.
 pub(super) struct Capacity {
     running: Arc<Semaphore>,
     waiting: Semaphore,
+    narrow: Arc<Semaphore>,
+    narrow_until: Mutex<Instant>,
 }
 
 impl Capacity {
@@ -23,6 +40,16 @@ impl Capacity {
         Self {
             running: Arc::new(Semaphore::new(max_running)),
             waiting: Semaphore::new(MAX_WAITING_CALLS),
+            narrow: Arc::new(Semaphore::new(NARROW_ROOM)),
+            narrow_until: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Runs fewer closures for a while, if the room is full. In a storage with one lock, each read of a move waits
+    /// for all running closures, and a few keep that storage just as busy.
+    pub(super) fn make_way(&self) {
+        if self.running.available_permits() == 0 {
+            *lock(&self.narrow_until) = Instant::now() + NARROW_TIME;
         }
     }
 
@@ -32,10 +59,19 @@ impl Capacity {
         &self,
         locks: impl Future<Output = T>,
         limit: Option<Duration>,
-    ) -> Option<(T, OwnedSemaphorePermit)> {
+    ) -> Option<(T, Room)> {
         let turn = async {
             let locks = locks.await;
-            Some((locks, self.running.clone().acquire_owned().await.ok()?))
+            let _running = self.running.clone().acquire_owned().await.ok()?;
+            let (until, narrow) = (*lock(&self.narrow_until), &self.narrow);
+            let _narrow = match Instant::now() < until {
+                true => timeout_at(until, narrow.clone().acquire_owned())
+                    .await
+                    .ok()
+                    .and_then(Result::ok),
+                false => None,
+            };
+            Some((locks, Room { _running, _narrow }))
         };
         let Some(limit) = limit else {
             return turn.await;

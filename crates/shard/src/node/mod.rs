@@ -15,7 +15,9 @@ mod tracking;
 
 use std::{
     collections::{HashMap, HashSet},
+    pin::pin,
     sync::{Arc, Mutex, MutexGuard, Weak},
+    time::Duration,
 };
 
 use annulus_client::{
@@ -25,7 +27,10 @@ use annulus_client::{
 use annulus_mover::TaskError;
 use annulus_ring::Slot;
 use bytes::Bytes;
-use tokio::sync::{Notify, watch};
+use tokio::{
+    sync::{Notify, watch},
+    time::timeout,
+};
 use tracing::{error, warn};
 
 pub(crate) use self::{
@@ -42,6 +47,9 @@ use crate::{
     records::Records,
     transfer::{FencedRows, Progress, Throttle},
 };
+
+/// A step's use of the storage that takes this long may be queued behind closures.
+const SLOW_STEP: Duration = Duration::from_millis(250);
 
 pub(crate) struct Node {
     pub(crate) storage: Arc<dyn Storage>,
@@ -127,8 +135,23 @@ impl Node {
         Arc::clone(&self.live().records)
     }
 
-    /// Runs `work` on a blocking thread. It runs to its end even if this future is dropped.
+    /// As [`Self::without_priority`], but the handlers of an overloaded node make way for `work`.
     pub(crate) async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> StepResult<T> + Send + 'static,
+    ) -> StepResult<T> {
+        let mut running = pin!(self.without_priority(work));
+        loop {
+            if let Ok(result) = timeout(SLOW_STEP, &mut running).await {
+                return result;
+            }
+            self.reads.make_way();
+            self.writes.make_way();
+        }
+    }
+
+    /// Runs `work` on a blocking thread. It runs to its end even if this future is dropped.
+    async fn without_priority<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> StepResult<T> + Send + 'static,
     ) -> StepResult<T> {

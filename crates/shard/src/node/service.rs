@@ -81,7 +81,9 @@ impl shard_server::Shard for Service {
             {
                 let bytes =
                     move |node: &Node| node.storage.slot_bytes(slot).map_err(storage_failed);
-                sizes.slots.insert(slot.0, self.0.blocking(bytes).await?);
+                sizes
+                    .slots
+                    .insert(slot.0, self.0.without_priority(bytes).await?);
             }
             sizes.room_bytes = self
                 .0

@@ -2,7 +2,10 @@
 
 use std::{num::NonZeroUsize, time::Duration};
 
-use annulus_shard::{Slot, mover::TaskKind::Delete};
+use annulus_shard::{
+    Slot,
+    mover::TaskKind::{Copy, Delete},
+};
 use tokio::time::timeout;
 use tonic::Code;
 
@@ -10,7 +13,7 @@ use crate::{
     calls::{call_within, serve},
     memory::Release,
     moves::stuck_write,
-    rig::{MOVING, Node, Servers, WHOLE_MOVE, key, metric, ring},
+    rig::{MOVING, Node, Servers, WHOLE_MOVE, key, metric, ring, until},
 };
 
 /// The room for writes on `a` is taken until the release. Its calls write the first key of the slot that stays.
@@ -56,4 +59,27 @@ async fn an_overloaded_node_refuses_a_call_but_reads_moves_slots_and_lets_a_job_
     tokio::join!(a.put(&of_job, "waited"), meanwhile).0.unwrap();
     assert_eq!(a.get(&called).await.unwrap(), None);
     assert_eq!(call_within(&a, Some(&called), "4S").await.0, Code::Ok);
+}
+
+#[tokio::test]
+async fn a_full_node_runs_fewer_closures_while_a_move_waits_for_its_storage() {
+    let (servers, [mut a, _b]) = ring().await;
+    a.config.max_running_closures = NonZeroUsize::new(3).unwrap();
+    a.restart().await;
+    until(async || servers.attempt(Copy, 0).await.is_ok()).await;
+    let mut running = Vec::new();
+    for number in 0..3 {
+        running.push(stuck_write(&a, &key(Slot(1), number)).await);
+    }
+    a.storage.disk().scan_time = Duration::from_millis(600);
+    servers.run(&[Copy], 0).await;
+    running.clear();
+    for number in 0..2 {
+        running.push(stuck_write(&a, &key(Slot(1), number)).await);
+    }
+    let third = key(Slot(1), 2);
+    let write = timeout(Duration::from_millis(50), a.put(&third, "waits"));
+    assert!(write.await.is_err());
+    running.pop();
+    a.put(&third, "served").await.unwrap();
 }
