@@ -224,7 +224,8 @@ async fn a_backlog_is_sent_before_the_fence_even_if_it_grows_meanwhile() {
 async fn a_slot_is_fenced_although_writes_outrun_its_target() {
     let (servers, [a, b]) = ring_with(true).await;
     servers.run(&UNTIL_VERIFIED, 0).await;
-    let (mut rows, value) = (keys(MOVING).take(3).cycle(), "x".repeat(1 << 20));
+    let mut rows = (0..3).cycle().map(|number| key(MOVING, number));
+    let value = "x".repeat(1 << 20);
     for key in rows.by_ref().take(3) {
         a.put(&key, &value).await.unwrap();
     }
@@ -236,7 +237,7 @@ async fn a_slot_is_fenced_although_writes_outrun_its_target() {
         loop {
             release.reached().await;
             if a.put(&rows.next().unwrap(), &value).await.is_err() {
-                break drop(release);
+                break;
             }
             let (next, next_release) = hold();
             b.storage.disk().hold = Some(next);
@@ -244,6 +245,7 @@ async fn a_slot_is_fenced_although_writes_outrun_its_target() {
         }
     })
     .await;
+    drop(release);
     fence.await.unwrap().unwrap();
 }
 
