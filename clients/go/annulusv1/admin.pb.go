@@ -5591,7 +5591,10 @@ type OkToRestartResponse_KeysAtRisk struct {
 	Slots uint32                 `protobuf:"varint,2,opt,name=slots,proto3" json:"slots,omitempty"`
 	// A copy of the keys is due or has left them out, so the node is also in `blocked`. Otherwise the other
 	// replica has dropped writes or evicted keys.
-	Uncopied      bool `protobuf:"varint,3,opt,name=uncopied,proto3" json:"uncopied,omitempty"`
+	Uncopied bool `protobuf:"varint,3,opt,name=uncopied,proto3" json:"uncopied,omitempty"`
+	// The other replica has evicted keys. No wait helps, so the node is not in `blocked` for this reason. Stop it only
+	// if those keys may be lost.
+	Evicted       bool `protobuf:"varint,4,opt,name=evicted,proto3" json:"evicted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5643,6 +5646,13 @@ func (x *OkToRestartResponse_KeysAtRisk) GetSlots() uint32 {
 func (x *OkToRestartResponse_KeysAtRisk) GetUncopied() bool {
 	if x != nil {
 		return x.Uncopied
+	}
+	return false
+}
+
+func (x *OkToRestartResponse_KeysAtRisk) GetEvicted() bool {
+	if x != nil {
+		return x.Evicted
 	}
 	return false
 }
@@ -5943,7 +5953,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\a_for_ms\">\n" +
 	"\x12OkToRestartRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12\x14\n" +
-	"\x05nodes\x18\x02 \x03(\tR\x05nodes\"\x8e\x06\n" +
+	"\x05nodes\x18\x02 \x03(\tR\x05nodes\"\xa8\x06\n" +
 	"\x13OkToRestartResponse\x123\n" +
 	"\tfreshness\x18\x01 \x01(\v2\x15.annulus.v1.FreshnessR\tfreshness\x12\x1a\n" +
 	"\btogether\x18\x02 \x01(\bR\btogether\x12?\n" +
@@ -5965,12 +5975,13 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x04need\x18\x04 \x01(\rR\x04need\x1a7\n" +
 	"\vHandingOver\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
-	"\x05slots\x18\x02 \x01(\rR\x05slots\x1aR\n" +
+	"\x05slots\x18\x02 \x01(\rR\x05slots\x1al\n" +
 	"\n" +
 	"KeysAtRisk\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
 	"\x05slots\x18\x02 \x01(\rR\x05slots\x12\x1a\n" +
-	"\buncopied\x18\x03 \x01(\bR\buncopied\"|\n" +
+	"\buncopied\x18\x03 \x01(\bR\buncopied\x12\x18\n" +
+	"\aevicted\x18\x04 \x01(\bR\aevicted\"|\n" +
 	"\x12AbortChangeRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +

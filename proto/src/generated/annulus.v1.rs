@@ -3691,6 +3691,10 @@ pub mod ok_to_restart_response {
         /// replica has dropped writes or evicted keys.
         #[prost(bool, tag = "3")]
         pub uncopied: bool,
+        /// The other replica has evicted keys. No wait helps, so the node is not in `blocked` for this reason. Stop it only
+        /// if those keys may be lost.
+        #[prost(bool, tag = "4")]
+        pub evicted: bool,
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -11906,6 +11910,9 @@ pub struct RecordChunk {
     /// different times, so they may hold records above the cut.
     #[prost(message, optional, tag = "5")]
     pub cursor: ::core::option::Option<CopyCursor>,
+    /// Sent with the cut of an owner's tail: a write quorum has all its records up to here. Absent = unknown.
+    #[prost(message, optional, tag = "6")]
+    pub acknowledged: ::core::option::Option<Position>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FencedTailRequest {
