@@ -77,6 +77,22 @@ test('the dashboard', async (t) => {
     assert.equal(await drawing.locator('[data-node]').count(), 6);
   });
 
+  await step('withdraws "Healthy" with the stale banner, and counts the age of a server\'s state', async () => {
+    const body = await (await fetch(`${url}api/cluster`)).json();
+    // No error has been reported yet, as while frozen servers let a call hang.
+    body.age_ms = 40_000;
+    await page.route('**/api/cluster', (route) => route.fulfill({ json: body }));
+    await shows(page.getByRole('banner'), /stale.*Last update 4\d s ago/);
+    assert.doesNotMatch(await page.getByRole('main').innerText(), /healthy/i);
+    body.data.freshness = { linearizable: false, age_ms: '80000' };
+    await open('Clients');
+    await shows(page.getByRole('banner'), /Last update 2 min/);
+    await shows(stat('Node adoption'), /^–$/);
+    await page.unrouteAll({ behavior: 'wait' });
+    await open('Overview');
+    await shows(stat('Cluster'), 'Healthy');
+  });
+
   await step('looks up a key by keyboard and renders it as text', async () => {
     const { slot, replicas, key_hex: hex } = JSON.parse(await cluster.run('lookup users -o json', MARKUP));
     const answer = `is in slot ${slot}, owned by ${replicas[0].node}`;
@@ -166,8 +182,12 @@ test('the dashboard', async (t) => {
     await shows(card('Changes'), /seed 7.*Copied/);
     await shows(card('Changes').locator('[aria-current]'), 'Copying');
     await cluster.run('ring convert users --abort');
+    await shows(card('Changes'), /paused by anonymous on .*\d:\d\d:\d\d \S+: test/);
     await cluster.run('ring resume users');
     await shows(card('Changes'), 'No change is in progress');
+    await open('History');
+    await page.getByLabel('Show').selectOption('audit');
+    await shows(page.getByRole('row').nth(1), 'resume ring');
   });
 
   await step('follows a node failure', async () => {

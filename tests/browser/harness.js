@@ -33,7 +33,7 @@ async function eventually(attempt) {
 let nextPort = 10_000 + Math.floor(Math.random() * 10_000);
 
 /** @returns {Promise<string>} */
-async function freeAddress() {
+export async function freeAddress() {
   const port = nextPort++;
   const server = createServer().listen(port, '127.0.0.1');
   try {
@@ -81,11 +81,20 @@ export class Cluster {
     return child;
   }
 
+  /**
+   * @param {string} name
+   * @param {NodeJS.Signals} signal
+   * @returns {Promise<unknown>} Resolves when the process exits.
+   */
+  signal(name, signal) {
+    const { child, exited } = this.#processes.get(name) ?? assert.fail(`${name} was never started`);
+    child.kill(signal);
+    return exited;
+  }
+
   /** @param {string} name */
   async kill(name) {
-    const { child, exited } = this.#processes.get(name) ?? assert.fail(`${name} was never started`);
-    child.kill('SIGKILL');
-    await exited;
+    await this.signal(name, 'SIGKILL');
   }
 
   /**

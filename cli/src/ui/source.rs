@@ -121,7 +121,10 @@ impl Source {
         match query {
             Query::Cluster => self.cluster(read).await,
             Query::Check => {
-                encode(check::examine(&self.global, &self.admin, None, &self.checks).await?)
+                let report = check::examine(&self.global, &self.admin, None, &self.checks).await?;
+                let mut view = json!(report);
+                view["unreachable"] = json!(report.unreachable().collect::<Vec<_>>());
+                encode(view)
             }
             Query::Ring(ring, query) => self.ring(ring, query, read, previous).await,
         }
@@ -188,8 +191,9 @@ impl Source {
                     limit: AUDIT_RECORDS,
                     ..Default::default()
                 };
-                let records = admin.list_audit(request).await?.records;
-                encode(records.into_iter().map(Record::from).collect::<Vec<_>>())
+                let page = admin.list_audit(request).await?;
+                let records: Vec<_> = page.records.into_iter().map(Record::from).collect();
+                encode(json!({ "records": records, "more": page.more }))
             }
             RingQuery::Balance => {
                 let status = if matches!(read, Read::Local) {

@@ -193,7 +193,7 @@ async fn the_dashboard_api_shows_the_progress_of_a_planned_join() {
     assert!(items(&after).ends_with(items(&before)));
     let audit = ui.get("rings/users/audit").await;
     assert!(
-        items(&audit)
+        items(&audit["records"])
             .iter()
             .any(|record| record["action"] == "join_node")
     );
@@ -253,7 +253,7 @@ async fn the_dashboard_shows_only_what_the_role_of_its_certificate_permits() {
 
     let operator = Ui::start(&cluster, Some("operator/olga")).await;
     assert_eq!(
-        operator.get("rings/users/audit").await[0]["action"],
+        operator.get("rings/users/audit").await["records"][0]["action"],
         "create_ring"
     );
 

@@ -71,6 +71,9 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> (Check, Vec<Unreachabl
     for (ring, node, result) in results {
         let Err(error) = result else { continue };
         up -= 1;
+        check
+            .unreachable
+            .push((ring.ring.clone(), node.node.clone()));
         let message = format!(
             "this host cannot connect to {} at {}: {error}",
             node.node, node.endpoint

@@ -74,6 +74,9 @@ pub struct Check {
     /// The server ID to attach to subsequently added findings.
     #[serde(skip)]
     pub server: Option<Wide>,
+    /// The ring and name of each member that failed this host's probe. The findings name only some.
+    #[serde(skip)]
+    pub unreachable: Vec<(String, String)>,
     #[serde(skip)]
     findings: Vec<Finding>,
 }
@@ -85,6 +88,7 @@ impl Check {
             status: Status::Ok,
             summary: summary.to_string(),
             server: None,
+            unreachable: Vec::new(),
             findings: Vec::new(),
         }
     }
@@ -169,6 +173,11 @@ pub struct Report {
 }
 
 impl Report {
+    /// The ring and name of each member that failed this host's probe.
+    pub fn unreachable(&self) -> impl Iterator<Item = &(String, String)> {
+        self.checks.iter().flat_map(|check| &check.unreachable)
+    }
+
     pub(super) fn new(checks: impl Into<Vec<Check>>) -> Self {
         let mut checks = checks.into();
         let mut findings = Vec::new();

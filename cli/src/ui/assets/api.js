@@ -12,6 +12,8 @@ const entries = new Map();
 /** @type {Set<string>} */
 const used = new Set();
 let notify = () => {};
+/** When the latest render began. All parts of the page judge staleness by this one time. */
+let renderedAt = Date.now();
 
 /** @type {(ring: Ring, ...parts: string[]) => string} */
 export const ringPath = (ring, ...parts) => ['rings', ring.ring, ...parts].map(encodeURIComponent).join('/');
@@ -41,6 +43,9 @@ export function read(path, { maxAge = 10_000, isCurrent } = {}) {
 /** @type {() => Resource<Cluster> & { updated: number }} */
 export const readCluster = () => read('cluster', { maxAge: 5000 });
 
+/** Whether the cluster's data came through the leader. Otherwise it lacks all that nodes and movers report. */
+export const isFromLeader = () => Boolean(readCluster().data?.freshness.linearizable);
+
 /** @type {(path: string, entry: Entry) => Promise<void>} */
 async function refresh(path, entry) {
   entry.pending = true;
@@ -48,7 +53,9 @@ async function refresh(path, entry) {
     const response = await fetch(`api/${path}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
     const { data, error, age_ms: age } = await response.json();
     entry.error = error;
-    if (data !== null) Object.assign(entry, { data, updated: Date.now() - age });
+    // A server without a leader answers at once, from state that is already old.
+    const serverAge = Number(data?.freshness?.age_ms ?? 0);
+    if (data !== null) Object.assign(entry, { data, updated: Date.now() - age - serverAge });
   } catch {
     entry.error = 'Cannot reach `annulus ui`. If it was restarted, open the new URL that it printed.';
   }
@@ -63,6 +70,7 @@ async function refresh(path, entry) {
  */
 export function track(render) {
   used.clear();
+  renderedAt = Date.now();
   const result = render();
   for (const path of entries.keys()) {
     if (!used.has(path)) entries.delete(path);
@@ -73,7 +81,7 @@ export function track(render) {
 /** Returns the age in milliseconds and the error of the first stale route on display, if there is one. */
 export function staleness() {
   for (const { data, error, updated, maxAge } of entries.values()) {
-    const age = Date.now() - updated;
+    const age = renderedAt - updated;
     if (data && (error || age > maxAge)) return { age, error };
   }
   return null;

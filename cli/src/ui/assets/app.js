@@ -9,7 +9,7 @@ import { changesCard } from './changes.js';
 import { clientsPage } from './clients.js';
 import { badge, card, h, note, patch, placeholder, prose, select } from './dom.js';
 import { duration } from './format.js';
-import { healthCard, serversCard, summary } from './health.js';
+import { healthCard, serversCard, summary, withReachability } from './health.js';
 import { historyPage } from './history.js';
 import { loadCard, recordLoad } from './load.js';
 import { lookup } from './lookup.js';
@@ -21,18 +21,21 @@ import { ringCard } from './ring.js';
 /** @typedef {(view: URLSearchParams, ring: Ring, cluster: Cluster) => Element[]} Page */
 
 /** @type {Page} */
-const overviewPage = (view, ring, cluster) => [
-  summary(ring, cluster),
-  h(
-    'div',
-    { class: 'columns' },
-    ringCard(view, ring, lookup(view, ring)),
-    h('div', { class: 'stack' }, changesCard(view, ring), healthCard(view)),
-  ),
-  ...moveCards(view, ring),
-  nodesCard(view, ring),
-  serversCard(view, cluster),
-];
+function overviewPage(view, reported, cluster) {
+  const ring = withReachability(reported);
+  return [
+    summary(ring, cluster),
+    h(
+      'div',
+      { class: 'columns' },
+      ringCard(view, ring, lookup(view, ring)),
+      h('div', { class: 'stack' }, changesCard(view, ring), healthCard(view)),
+    ),
+    ...moveCards(view, ring),
+    nodesCard(view, ring),
+    serversCard(view, cluster),
+  ];
+}
 
 /** @type {{ id: string, title: string, render: Page }[]} */
 const PAGES = [

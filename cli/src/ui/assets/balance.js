@@ -3,7 +3,7 @@
 /** @import { Balance, BalanceNode, BalanceRound, Resource, Ring } from './types.js' */
 
 import { read, ringPath } from './api.js';
-import { badge, card, h, note, prose, stat, warning } from './dom.js';
+import { badge, card, h, note, placeholder, prose, stat, warning } from './dom.js';
 import { bytes, count, duration, plural, rate, ratio, time } from './format.js';
 import { nodeButton } from './nodes.js';
 import { table } from './table.js';
@@ -146,10 +146,12 @@ const roundsCard = (view, rounds) =>
 
 /** @type {(view: URLSearchParams, ring: Ring) => Element[]} */
 export function balanceCards(view, ring) {
-  if (!ring.balance) return [card('Balancer', null, note('The servers are too old to balance by load.'))];
   /** @type {Resource<Balance>} */
   const { data, error } = read(ringPath(ring, 'balance'));
-  if (!data) return [stateCard(ring, ring.balance, error)];
+  // The status of an external ring has no balancer until one is configured.
+  if (!data || (error && !ring.balance)) {
+    return [ring.balance ? stateCard(ring, ring.balance, error) : card('Balancer', null, placeholder({ error }))];
+  }
   const cards = [stateCard(ring, data, null)];
   if (data.nodes.length > 0) {
     cards.push(h('div', { class: 'columns' }, sharesCard(view, data), movesCard(view, data)));

@@ -2,9 +2,10 @@
 
 /** @import { Change, External, Repartition, Resource, Ring, Transition } from './types.js' */
 
-import { read, ringPath } from './api.js';
+import { isFromLeader, read, ringPath } from './api.js';
 import { badge, card, h, note, placeholder, prose, stat } from './dom.js';
-import { bytes, count, duration, plural, rate, UNKNOWN } from './format.js';
+import { bytes, count, duration, plural, rate, time, UNKNOWN } from './format.js';
+import { pauseRecord } from './history.js';
 import { paginate } from './table.js';
 
 /** Indexed by the step's wire value. */
@@ -40,6 +41,7 @@ function transitionPanel(view, ring, transition) {
   if (ring.external) return switchPanel(view, ring.external, transition);
   const { copies, copied, verified } = transition;
   const progress = copied < copies && ring.paused === null ? ring.progress : null;
+  const ofCopies = (/** @type {number} */ done) => `${isFromLeader() ? count(done) : UNKNOWN} / ${count(copies)}`;
   const chain = ring.transitions_left !== null && `${plural(ring.transitions_left, 'transition')} left`;
   return h(
     'div',
@@ -49,8 +51,9 @@ function transitionPanel(view, ring, transition) {
     h(
       'dl',
       { class: 'stats' },
-      stat('Copied', `${count(copied)} / ${count(copies)}`, bytes(transition.copied_bytes)),
-      stat('Verified', `${count(verified)} / ${count(copies)}`, chain),
+      stat('Copied', ofCopies(copied), isFromLeader() && bytes(transition.copied_bytes)),
+      // A cache verifies no copies.
+      stat('Verified', ring.kind === 'cache' && !ring.exclusive ? UNKNOWN : ofCopies(verified), chain),
       stat(
         'Rate',
         progress?.bytes_per_second == null ? UNKNOWN : `${bytes(progress.bytes_per_second)}/s`,
@@ -120,6 +123,14 @@ function changeList(view, ring, name, changes) {
   return h('div', { hidden: rows.length === 0 }, h('ul', { class: 'stack' }, rows), pager);
 }
 
+/** @type {(ring: Ring) => Element} */
+function pauseNotice(ring) {
+  const record = pauseRecord(ring);
+  const since = record?.time_ms ?? ring.conditions.find(({ code }) => code === 'ring_paused')?.since_ms;
+  const origin = (record ? ` by ${record.actor}` : '') + (since ? ` on ${time(since)}` : '');
+  return h('p', { class: 'callout warning' }, `The ring was paused${origin}: ${ring.paused}`);
+}
+
 /** @type {(view: URLSearchParams, ring: Ring) => Element} */
 export function changesCard(view, ring) {
   const { transition, repartition, wave, paused } = ring;
@@ -137,7 +148,7 @@ export function changesCard(view, ring) {
       repartition && repartitionPanel(view, repartition),
       !transition && !repartition && !wave && !changes.some(isOpen) && note('No change is in progress.'),
       wave && note(`Handing over ${plural(wave.ranges, 'slot')} from ${wave.owner} to ${wave.successor}.`),
-      paused !== null && h('p', { class: 'callout warning' }, `The ring is paused: ${paused}`),
+      paused !== null && pauseNotice(ring),
     ),
     changeList(view, ring, 'changes', [...inState('queued'), ...finished]),
   );

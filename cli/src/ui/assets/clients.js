@@ -2,7 +2,7 @@
 
 /** @import { Adoption, Resource, Ring } from './types.js' */
 
-import { read, ringPath } from './api.js';
+import { isFromLeader, read, ringPath } from './api.js';
 import { bar, card, h, note, placeholder, stat } from './dom.js';
 import { count, duration, percent, UNKNOWN } from './format.js';
 import { table } from './table.js';
@@ -18,6 +18,7 @@ export function clientsPage(view, ring) {
   const { epoch, watchers, adopted, servers, slowest, forks } = resource.data;
   const members = ring.nodes.filter((node) => node.member);
   const current = members.filter((node) => node.adopted_epoch === ring.epoch);
+  const isKnown = servers.some((server) => !server.trouble);
   const byServer = table(view, 'adoption', servers, [
     { title: 'Server', cell: (server) => [server.endpoint, server.trouble && note(server.trouble)] },
     {
@@ -52,16 +53,24 @@ export function clientsPage(view, ring) {
       'dl',
       { class: 'stats' },
       stat('Ring epoch', ring.epoch),
-      stat('Watchers', count(watchers), `${count(watchers - adopted)} lagging`),
+      stat('Watchers', isKnown ? count(watchers) : UNKNOWN, isKnown && `${count(watchers - adopted)} lagging`),
       stat(
         'Watcher adoption',
         percent(watchers > 0 ? adopted / watchers : null),
         watchers > 0 && `${count(adopted)} at epoch ${epoch}`,
       ),
       !ring.external &&
-        stat('Node adoption', `${count(current.length)} / ${count(members.length)}`, `at epoch ${ring.epoch}`),
+        stat(
+          'Node adoption',
+          isFromLeader() ? `${count(current.length)} / ${count(members.length)}` : UNKNOWN,
+          `at epoch ${ring.epoch}`,
+        ),
     ),
     card('Adoption by server', null, byServer, mismatches),
-    card('Lagging watchers', null, slowest.length > 0 ? lagging : note('No watcher is lagging.')),
+    card(
+      'Lagging watchers',
+      null,
+      slowest.length > 0 ? lagging : note(isKnown ? 'No watcher is lagging.' : 'No server has responded.'),
+    ),
   ];
 }

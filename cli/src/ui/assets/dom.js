@@ -88,7 +88,7 @@ const TONES = Object.entries({
     'backoff',
     'held',
   ],
-  critical: ['critical', 'down', 'diverged', 'refused', 'rejected'],
+  critical: ['critical', 'down', 'unreachable', 'diverged', 'refused', 'rejected'],
   info: ['running', 'joining', 'copying', 'catching_up', 'draining', 'open', 'moving', 'suggesting', 'claimed'],
 });
 

@@ -5,7 +5,7 @@
 export const UNKNOWN = '–';
 
 const integer = new Intl.NumberFormat('en', { maximumFractionDigits: 0 });
-const timestamp = new Intl.DateTimeFormat('en', { dateStyle: 'medium', timeStyle: 'medium', hourCycle: 'h23' });
+const timestamp = new Intl.DateTimeFormat('en', { dateStyle: 'medium', timeStyle: 'long', hourCycle: 'h23' });
 
 /** @type {(format: (value: number) => string) => (figure: Figure) => string} */
 const optional = (format) => (figure) => (figure == null ? UNKNOWN : format(Number(figure)));

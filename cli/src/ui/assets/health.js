@@ -2,7 +2,7 @@
 
 /** @import { Cluster, Report, Resource, Ring, Server, Skew } from './types.js' */
 
-import { read, readCluster } from './api.js';
+import { isFromLeader, read, readCluster, staleness } from './api.js';
 import { badge, card, h, note, placeholder, prose, stat } from './dom.js';
 import { count, plural, UNKNOWN } from './format.js';
 import { MEASURES, nodeState } from './nodes.js';
@@ -22,9 +22,23 @@ const SERVER_STATES = {
 /** @type {() => Resource<Report>} */
 function readReport() {
   const report = read('check', { maxAge: 30_000 });
-  const { error } = readCluster();
-  // A check takes longer to notice an outage than the cluster query does.
-  return error && report.data?.status !== 'critical' ? { data: null, error } : report;
+  const cluster = readCluster();
+  // A check takes longer to notice an outage than the other queries do, so only a critical verdict outlasts them.
+  if (report.data?.status === 'critical') return report;
+  if (staleness()) return { data: null, error: cluster.error ?? 'The health is unknown while the data is stale.' };
+  return cluster.data ? report : { data: null, error: cluster.error };
+}
+
+/**
+ * Returns `ring` with the members marked that `annulus check` or the movers cannot reach.
+ * @type {(ring: Ring) => Ring}
+ */
+export function withReachability(ring) {
+  const unreachable = new Set([
+    ...(readReport().data?.unreachable ?? []).filter(([name]) => name === ring.ring).map(([, node]) => node),
+    ...ring.conditions.filter(({ code }) => code === 'owner_unreachable').map(({ node }) => node),
+  ]);
+  return { ...ring, nodes: ring.nodes.map((node) => ({ ...node, unreachable: unreachable.has(node.node) })) };
 }
 
 /** @type {(skew: Skew) => string} */
@@ -36,8 +50,11 @@ function describeSkew({ max_node, max_over_mean }) {
 /** @type {(ring: Ring, cluster: Cluster) => Element} */
 export function summary(ring, cluster) {
   const report = readReport().data;
-  const members = ring.nodes.filter((node) => node.member);
-  const up = members.filter((node) => !node.down && !['suspect', 'down', 'offline'].includes(nodeState(node)));
+  const members = ring.nodes.filter((node) => node.member && node.state !== 'removed');
+  const up = members.filter((node) => !node.down && nodeState(node) === node.state);
+  const maintained = members.filter((node) => nodeState(node) === 'maintenance').length;
+  // Only the check probes an external ring's stores.
+  const isUpKnown = isFromLeader() && ring.recovery === null && (!ring.external || report !== null);
   const kind = (ring.exclusive && 'exclusive') || (ring.external && 'external') || ring.kind;
   const load = MEASURES.map(({ measure, total, format }) => {
     const known = members.flatMap((node) => node.load?.[measure] ?? []).map(Number);
@@ -57,11 +74,10 @@ export function summary(ring, cluster) {
       report ? h('span', { class: `value ${report.status}` }, VERDICTS[report.status]) : UNKNOWN,
       `${plural(cluster.servers.length, 'server')} · ${cluster.leader_id ? `leader ${cluster.leader_id}` : 'no leader'}`,
     ),
-    stat(
-      'Nodes up',
-      `${count(up.length)} / ${count(members.length)}`,
+    stat('Nodes up', `${isUpKnown ? count(up.length) : UNKNOWN} / ${count(members.length)}`, [
       plural(new Set(members.map((node) => node.zone)).size, 'zone'),
-    ),
+      maintained > 0 && ` · ${count(maintained)} in maintenance`,
+    ]),
     stat('Epoch', ring.epoch, `${kind} · rf ${ring.rf}, w ${ring.w}, r ${ring.r}`),
     !ring.external && load,
   );
@@ -105,7 +121,7 @@ export function serversCard(view, cluster) {
   const state = ({ id, trouble, diverged }) => {
     if (diverged) return 'diverged';
     // Only a leader that responds can confirm that the servers are up.
-    if (readCluster().error) return 'unknown';
+    if (staleness()) return 'unknown';
     // The findings are polled separately, and this table must not contradict them.
     const finding = findings.find(({ code, server }) => code in SERVER_STATES && server === id);
     if (finding) return SERVER_STATES[finding.code];

@@ -1,6 +1,6 @@
 // One timeline of a ring's recent epochs and audit entries.
 
-/** @import { AuditRecord, Epoch, Resource, Ring } from './types.js' */
+/** @import { Audit, AuditRecord, Epoch, Resource, Ring } from './types.js' */
 
 import { read, ringPath } from './api.js';
 import { badge, card, h, note, placeholder, select, warning } from './dom.js';
@@ -8,6 +8,32 @@ import { time, UNKNOWN } from './format.js';
 import { table } from './table.js';
 
 /** @typedef {{ at: number, epoch: string, actor: string, event: import('./dom.js').Child[] }} Entry */
+
+/** The most epochs that `annulus ui` returns. */
+const MAX_EPOCHS = 50;
+
+/**
+ * One call begins and ends each of these. Its argument `enabled` says which.
+ * @type {Record<string, Record<string, string>>}
+ */
+const TOGGLES = {
+  pause_ring: { 'enabled=true': 'pause ring', 'enabled=false': 'resume ring' },
+  hold_ring: { 'enabled=true': 'hold ring', 'enabled=false': 'unhold ring' },
+};
+
+/** @type {(ring: Ring) => Resource<Audit>} */
+const readAudit = (ring) => read(ringPath(ring, 'audit'));
+
+/**
+ * The record of the pause that is in effect, if it is recent and the caller may read it.
+ * @type {(ring: Ring) => AuditRecord | undefined}
+ */
+export function pauseRecord(ring) {
+  const last = readAudit(ring).data?.records.findLast(
+    ({ action, outcome }) => action === 'pause_ring' && outcome === 'applied',
+  );
+  return last?.details === 'enabled=true' ? last : undefined;
+}
 
 /** @type {(epoch: Epoch) => Entry} */
 function epochEntry({ epoch, created_at_ms: at, changes }) {
@@ -17,12 +43,13 @@ function epochEntry({ epoch, created_at_ms: at, changes }) {
 
 /** @type {(record: AuditRecord, ring: Ring) => Entry} */
 function auditEntry({ time_ms: at, epoch, generation, actor, action, details, outcome, reason, error }, ring) {
+  const toggle = TOGGLES[action]?.[details];
   return {
     at: Number(at),
     epoch: epoch && generation !== ring.generation ? `${epoch} (generation ${generation})` : (epoch ?? UNKNOWN),
     actor,
     event: [
-      h('p', {}, h('strong', {}, action.replaceAll('_', ' ')), ` ${details} `, badge(outcome)),
+      h('p', {}, h('strong', {}, toggle ?? action.replaceAll('_', ' ')), toggle ? ' ' : ` ${details} `, badge(outcome)),
       reason && h('p', { class: 'muted' }, 'Reason: ', h('bdi', {}, reason)),
       error && note(error),
     ],
@@ -57,12 +84,11 @@ function timeline(epochs, records, ring) {
 export function historyPage(view, ring) {
   /** @type {Resource<Epoch[]>} */
   const epochs = read(ringPath(ring, 'history'));
-  /** @type {Resource<AuditRecord[]>} */
-  const audit = read(ringPath(ring, 'audit'));
+  const audit = readAudit(ring);
   const only = view.get('timeline.only') ?? '';
   const entries = timeline(
     only === 'audit' ? [] : (epochs.data ?? []),
-    only === 'epochs' ? [] : (audit.data ?? []),
+    only === 'epochs' ? [] : (audit.data?.records ?? []),
     ring,
   );
   return [
@@ -81,6 +107,10 @@ export function historyPage(view, ring) {
         { title: 'Event', cell: (entry) => entry.event },
         { title: 'Actor', cell: (entry) => entry.actor },
       ]),
+      only !== 'audit' && epochs.data?.length === MAX_EPOCHS && note(`Only the newest ${MAX_EPOCHS} epochs are shown.`),
+      only !== 'epochs' &&
+        audit.data?.more &&
+        note(`Older audit records exist; see \`annulus audit ${ring.ring} --limit 1000\`.`),
     ),
   ];
 }

@@ -2,6 +2,7 @@
 
 /** @import { Move, Ring } from './types.js' */
 
+import { isFromLeader } from './api.js';
 import { badge, card, h, note } from './dom.js';
 import { count, duration, plural, UNKNOWN } from './format.js';
 import { table } from './table.js';
@@ -13,9 +14,19 @@ const stateCell = ({ state, waiting_for: reason, fenced_ms: fenced }) => [
   reason && note(reason),
 ];
 
-/** @param {Move} move */
-const errorCell = ({ failures, failed_task: task, error }) =>
-  failures > 0 ? [h('bdi', {}, error), note(`${plural(failures, 'failure')}, last in ${task}`)] : UNKNOWN;
+/**
+ * Only the first of `moves` with an error quotes it, because one stopped store fails many moves alike.
+ * @type {(move: Move, moves: Move[]) => import('./dom.js').Child[]}
+ */
+function errorCell(move, moves) {
+  const { failures, failed_task: task, error } = move;
+  if (failures === 0) return [UNKNOWN];
+  const first = moves.find((other) => other.failures > 0 && other.error === error) ?? move;
+  return [
+    first === move || !error ? h('bdi', { class: 'verbatim' }, error) : `Same as move ${first.id}`,
+    note(`${plural(failures, 'failure')}, last in ${task}`),
+  ];
+}
 
 /** @type {(view: URLSearchParams, ring: Ring) => Element[]} */
 export function moveCards(view, ring) {
@@ -34,12 +45,12 @@ export function moveCards(view, ring) {
     },
     { title: 'State', cell: stateCell },
     { title: 'Mover', cell: (move) => h('bdi', {}, move.mover ?? UNKNOWN) },
-    { title: 'Last error', cell: errorCell },
+    { title: 'Last error', cell: (move) => errorCell(move, moves) },
   ];
   return [
     card(
       'Moves',
-      note(`${plural(movers.length, 'mover')} connected`),
+      isFromLeader() && note(`${plural(movers.length, 'mover')} connected`),
       total > 0 ? table(view, 'moves', moves, columns, 8) : note('No move has a task left.'),
       total > moves.length && note(`\`annulus move list ${ring.ring}\` lists all ${count(total)} moves.`),
     ),

@@ -19,8 +19,9 @@ export const MEASURES = [
  * @param {RingNode} node
  */
 export function nodeState(node) {
-  if (node.word) return node.word === 'up' ? node.state : node.word;
-  if (node.state === 'removed') return node.state;
+  if (node.word && node.word !== 'up') return node.word;
+  if (node.unreachable && !node.down) return 'unreachable';
+  if (node.word || node.state === 'removed') return node.state;
   if (node.down) return 'down';
   return node.linked === false ? 'offline' : node.state;
 }

@@ -27,6 +27,7 @@ const STATE_COLORS = {
   catching_up: MOVING,
   draining: MOVING,
   down: DOWN,
+  unreachable: DOWN,
   suspect: UNSTABLE,
   offline: UNSTABLE,
   recovering: UNSTABLE,
@@ -195,6 +196,17 @@ export const legendItem = (fill, text) =>
     text,
   );
 
+/**
+ * The slots that the transition has yet to move. External and exclusive rings switch theirs a few at a time.
+ * @type {(ring: Ring, layout: Layout | null) => number | undefined}
+ */
+function movingSlots(ring, layout) {
+  if (ring.external) return ring.external.remaining_slots;
+  if (!ring.exclusive) return ring.transition?.changed_ranges;
+  const end = (/** @type {number} */ run) => layout?.runs[run + 1]?.[0] ?? 2 ** ring.slot_bits;
+  return layout?.runs.reduce((sum, [first, , moving], run) => sum + moving * (end(run) - first), 0);
+}
+
 /** @type {(view: URLSearchParams, ring: Ring, lookup: { form: Element, slot?: number }) => Element} */
 export function ringCard(view, ring, { form, slot }) {
   if (!ring.founded)
@@ -222,7 +234,7 @@ export function ringCard(view, ring, { form, slot }) {
         `owns ${plural(selected.owned_ranges, 'slot')}`,
       ]
     : [ring.ring, plural(members.length, 'node'), plural(slots, 'slot')];
-  if (!selected && ring.transition) lines.push(`${count(ring.transition.changed_ranges)} moving`);
+  if (!selected && ring.transition) lines.push(`${count(movingSlots(ring, layout.data))} moving`);
   const [cx, cy] = point(((slot ?? 0) + 0.5) / slots, 149);
   const marker = slot !== undefined && svg('circle', { class: 'marker', cx, cy, r: 8 });
   return card(
@@ -238,7 +250,7 @@ export function ringCard(view, ring, { form, slot }) {
       { class: 'row legend muted' },
       h('li', {}, 'Outer: nodes by share of replicas. Inner: slots in hash order, by owner.'),
       legendItem(MOVING, 'Moving'),
-      legendItem(DOWN, 'Down'),
+      legendItem(DOWN, 'Down or unreachable'),
       legendItem(UNSTABLE, 'Suspect, recovering or in maintenance'),
     ),
     !layout.data && layout.error && warning(layout.error),

@@ -6,6 +6,7 @@ export interface Resource<T> {
 }
 
 export interface Cluster {
+  freshness: { linearizable: boolean; age_ms: string };
   leader_id: string | null;
   term: string;
   feature_level: number;
@@ -42,6 +43,8 @@ export interface Ring {
   r: number;
   founded: boolean;
   paused: string | null;
+  recovery: string | null;
+  conditions: { code: string; node: string | null; since_ms: string | null }[];
   nodes: RingNode[];
   changes: Change[];
   transition: Transition | null;
@@ -137,6 +140,8 @@ export interface RingNode {
   member: boolean;
   down: boolean;
   word: string | null;
+  /** Set by the page. */
+  unreachable?: boolean;
   linked: boolean | null;
   replica_ranges: number;
   owned_ranges: number;
@@ -170,6 +175,7 @@ export interface Transition {
 
 export interface Report {
   status: string;
+  unreachable: [ring: string, node: string][];
   checks: { name: string; status: string; summary: string }[];
   findings: {
     severity: string;
@@ -228,6 +234,11 @@ export interface Epoch {
   epoch: string;
   created_at_ms: string;
   changes: string[];
+}
+
+export interface Audit {
+  records: AuditRecord[];
+  more: boolean;
 }
 
 export interface AuditRecord {

@@ -41,7 +41,12 @@ pub fn of(area: Area, percent: u64, directory: &Path) -> Result<Vec<Step>> {
     Ok(match area {
         Area::Postgres | Area::Services | Area::External => tests()?.collect(),
         Area::Cluster => tests()?
-            .chain([demo(), script("deploy", 20), script("image", 20)])
+            .chain([
+                demo(),
+                script("browser long", 5),
+                script("deploy", 20),
+                script("image", 20),
+            ])
             .collect(),
         Area::Kv => tests()?.chain([judge(&histories)]).collect(),
         Area::Redis => {
