@@ -72,7 +72,7 @@ pub struct BalanceArgs {
     /// Model an exclusive ring, where any node may take any slot
     #[arg(long)]
     pub exclusive: bool,
-    /// CSV or TSV trace of key, bytes and requests, optionally gzipped; replayed in order if keys repeat
+    /// CSV or TSV trace of key, bytes and requests, or one key per request; may be gzipped; replayed in order if keys repeat
     #[arg(long, value_name = "FILE", conflicts_with_all = ["keys", "key_count", "zipf"])]
     pub trace: Option<PathBuf>,
     /// File with one key per line, most popular first, optionally gzipped
@@ -233,7 +233,7 @@ pub struct SourceArgs {
     /// File with one key per line, optionally gzipped
     #[arg(long, value_name = "FILE", conflicts_with_all = ["trace", "key_count"])]
     pub keys: Option<PathBuf>,
-    /// CSV or TSV trace of key, bytes and requests, optionally gzipped
+    /// CSV or TSV trace of key, bytes and requests, or one key per request; may be gzipped
     #[arg(long, value_name = "FILE", conflicts_with = "key_count")]
     pub trace: Option<PathBuf>,
     /// Take keys byte for byte: no trimming, decoding or skipping of totals rows

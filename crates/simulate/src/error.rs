@@ -158,8 +158,8 @@ impl InputError {
                 "download or generate the file again; `gzip -t` checks a compressed file".into()
             }
             Self::Columns { .. } | Self::Header { .. } => {
-                "use the columns key, bytes, requests, separated by commas, semicolons or tabs; \
-                 title rows, extra columns or another order need a header line"
+                "use the columns key, bytes, requests, separated by commas, semicolons or tabs, or one key per \
+                 request; title rows, extra columns or another order need a header line"
                     .into()
             }
             Self::Number { .. } => {

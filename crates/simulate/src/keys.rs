@@ -31,6 +31,9 @@ pub const MAX_SYNTHETIC: u64 = 1_000_000_000;
 /// The number of keys between progress updates.
 const PROGRESS_INTERVAL: u64 = 1 << 16;
 
+const REPEATED_KEY: &str = "this key repeats, but --keys generates its own request counts; if the file is a request \
+    log, pass it to --trace";
+
 /// A key with its value size and request count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
@@ -307,7 +310,11 @@ impl KeyList {
                 continue;
             }
             let bytes = self.sizes.of(self.seed, tally.totals.keys);
-            each(tally.record(key, bytes, requests.next(), at)?);
+            let record = tally.record(key, bytes, requests.next(), at)?;
+            if !record.first && tally.totals.repeated == 1 {
+                progress.note(&tally.path, at, REPEATED_KEY);
+            }
+            each(record);
         }
         tally.end()
     }

@@ -5,6 +5,8 @@
 //!   user:17,2048,120
 //!   "a,b",64,3                quotes as in RFC 4180, but a record is one line
 //! ```
+//!
+//! A request log has no column `requests`, and each line counts as one. Without a header, its lines are bare keys.
 
 mod columns;
 mod number;

@@ -36,8 +36,10 @@ pub(super) struct Columns<'a> {
     raw: bool,
     quoting: bool,
     reader: csv_core::Reader,
-    /// Positions of key, bytes and requests.
-    at: [usize; 3],
+    /// The position of the key.
+    key_at: usize,
+    /// The positions of bytes and requests. A request log lacks the second, and may lack both.
+    values_at: [Option<usize>; 2],
     count: usize,
     input: Vec<u8>,
     output: Vec<u8>,
@@ -45,6 +47,50 @@ pub(super) struct Columns<'a> {
 }
 
 impl<'a> Columns<'a> {
+    fn new(path: &'a str, raw: bool, delimiter: u8, quoting: bool) -> Self {
+        Self {
+            path,
+            raw,
+            quoting,
+            reader: csv_core::ReaderBuilder::new()
+                .delimiter(delimiter)
+                .quoting(quoting)
+                .build(),
+            key_at: 0,
+            values_at: [Some(1), Some(2)],
+            count: 3,
+            input: Vec::new(),
+            output: Vec::new(),
+            fields: Vec::new(),
+        }
+    }
+
+    /// The columns of a request log that has only keys.
+    pub fn keys_only(path: &'a str, raw: bool) -> Self {
+        Self {
+            values_at: [None, None],
+            count: 1,
+            ..Self::new(path, raw, b'\t', !raw)
+        }
+    }
+
+    /// Whether `text` has no separator or inner space, so that it can only be one column.
+    pub fn is_bare_key(text: &[u8]) -> bool {
+        let separates =
+            |byte: &u8| *byte == b' ' || DIALECTS.iter().any(|(delimiter, _)| delimiter == byte);
+        !text.trim_ascii().iter().any(separates)
+    }
+
+    /// Whether each line is one request.
+    pub fn is_log(&self) -> bool {
+        self.values_at[1].is_none()
+    }
+
+    /// Whether the lines have sizes.
+    pub fn has_bytes(&self) -> bool {
+        self.values_at[0].is_some()
+    }
+
     /// Finds the separator and quoting with which `text` parses as a header (`true`) or a data row
     /// (`false`). If none works, returns the error of the attempt that found the most columns.
     pub fn detect(
@@ -55,24 +101,12 @@ impl<'a> Columns<'a> {
     ) -> Result<(Self, bool), InputError> {
         let mut errors = Vec::new();
         for (delimiter, quoting) in DIALECTS {
-            let mut columns = Self {
-                path,
-                raw,
-                quoting,
-                reader: csv_core::ReaderBuilder::new()
-                    .delimiter(delimiter)
-                    .quoting(quoting)
-                    .build(),
-                at: [0, 1, 2],
-                count: 3,
-                input: Vec::new(),
-                output: Vec::new(),
-                fields: Vec::new(),
-            };
+            let mut columns = Self::new(path, raw, delimiter, quoting);
             let Err(error) = columns.parse(text, line) else {
                 return Ok((columns, false));
             };
             match columns.read_header(line) {
+                Ok(true) if columns.count == 1 => return Ok((Self::keys_only(path, raw), true)),
                 Ok(true) => return Ok((columns, true)),
                 other => errors.push((columns.fields.len(), other.err().unwrap_or(error))),
             }
@@ -91,21 +125,29 @@ impl<'a> Columns<'a> {
         if !names.iter().any(|name| NAMES.contains(&name.as_str())) {
             return Ok(false);
         }
-        for (place, column) in self.at.iter_mut().zip(NAMES) {
-            let path = self.path.to_owned();
-            let Some(at) = names.iter().position(|name| name == column) else {
-                return Err(InputError::Header { path, line, column });
-            };
-            if !self.raw && names[at + 1..].contains(&names[at]) {
+        let found = NAMES.map(|column| names.iter().position(|name| name == column));
+        let missing = |column| InputError::Header {
+            path: self.path.to_owned(),
+            line,
+            column,
+        };
+        let (key_at, values_at) = match found {
+            [None, ..] => return Err(missing("key")),
+            [_, None, Some(_)] => return Err(missing("bytes")),
+            [Some(key), bytes, requests] => (key, [bytes, requests]),
+        };
+        for at in found.into_iter().flatten() {
+            let column = &names[at];
+            if !self.raw && names[at + 1..].contains(column) {
                 return Err(InputError::Content {
-                    path,
+                    path: self.path.to_owned(),
                     line,
                     problem: format!("the header has two columns named {column:?}"),
                     next: "rename or remove one of them",
                 });
             }
-            *place = at;
         }
+        (self.key_at, self.values_at) = (key_at, values_at);
         self.count = names.len();
         Ok(true)
     }
@@ -115,7 +157,8 @@ impl<'a> Columns<'a> {
         let found = self.fields.len();
         if found < self.count || (self.count..found).any(|at| !self.text(at).trim().is_empty()) {
             let expected = match self.count {
-                3 => "3: key, bytes, requests".to_owned(),
+                1 => "1: the key".to_owned(),
+                3 if !self.is_log() => "3: key, bytes, requests".to_owned(),
                 count => format!("{count}, as in the header"),
             };
             return Err(InputError::Columns {
@@ -125,8 +168,12 @@ impl<'a> Columns<'a> {
                 expected,
             });
         }
-        let values = [self.number(1, line)?, self.number(2, line)?];
-        let field = &self.fields[self.at[0]];
+        let [bytes_at, requests_at] = self.values_at;
+        let values = [
+            bytes_at.map_or(Ok(0), |at| self.number(at, "bytes", line))?,
+            requests_at.map_or(Ok(1), |at| self.number(at, "requests", line))?,
+        ];
+        let field = &self.fields[self.key_at];
         let whole = &self.output[field.range.clone()];
         let key = if self.raw || field.quoted {
             whole
@@ -146,11 +193,11 @@ impl<'a> Columns<'a> {
         })
     }
 
-    fn number(&self, index: usize, line: u64) -> Result<u64, InputError> {
-        let text = self.text(self.at[index]);
+    fn number(&self, at: usize, column: &'static str, line: u64) -> Result<u64, InputError> {
+        let text = self.text(at);
         let text = text.trim();
         number::parse(text).ok_or_else(|| {
-            let (path, column) = (self.path.to_owned(), NAMES[index]);
+            let path = self.path.to_owned();
             if number::is_ambiguous(text) {
                 let problem = format!(
                     "{column} is {text:?}, which could have a thousands separator or decimals"

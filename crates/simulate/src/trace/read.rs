@@ -22,49 +22,52 @@ pub(crate) fn visit(
     let name = path.display().to_string();
     let mut tally = Tally::new(path);
     let mut lines = Lines::open(path, raw, progress, "trace")?;
-    let mut columns = None;
-    // Unparsable leading rows are titles only if a header follows. Otherwise they may be bad data.
-    let mut titles = Vec::new();
+    let Some(start) = find_start(&mut lines, &name, raw, progress, &mut tally)? else {
+        return tally.end();
+    };
+    let mut columns = start.columns;
+    let is_log = columns.is_log();
     let mut sums = Sums::default();
     let mut trimmed = false;
-    while let Some((line, text)) = lines.next_line()? {
+    let mut take = |line: u64, text: &[u8]| -> Result<(), InputError> {
         if is_filler(text) {
             tally.totals.empty_lines += 1;
-            continue;
+            return Ok(());
         }
-        let columns = match &mut columns {
-            Some(columns) => columns,
-            None => match Columns::detect(text, &name, line, raw) {
-                Ok((found, true)) => {
-                    if !std::mem::take(&mut titles).is_empty() {
-                        progress.note(&name, line, "skipped the rows above this header");
-                    }
-                    columns = Some(found);
-                    continue;
-                }
-                Ok((found, false)) if titles.is_empty() => columns.insert(found),
-                Err(error) if titles.len() < MAX_TITLE_ROWS => {
-                    titles.push(error);
-                    continue;
-                }
-                _ => break,
-            },
-        };
         let row = columns.parse(text, line)?;
         if row.trimmed && !std::mem::replace(&mut trimmed, true) {
             progress.note(&name, line, TRIMMED);
         }
-        if raw || sums.admit(&row, line, |note| progress.note(&name, line, note)) {
+        if raw || is_log || sums.admit(&row, line, |note| progress.note(&name, line, note)) {
             let [bytes, requests] = row.values;
             each(tally.record(row.key, bytes, requests, line)?);
         }
+        Ok(())
+    };
+    for (line, text) in &start.rows {
+        take(*line, text)?;
     }
-    // If several leading rows failed to parse, prefer the error of a header that lacks a column.
-    if let Some(error) = titles
-        .into_iter()
-        .min_by_key(|error| !matches!(error, InputError::Header { .. }))
-    {
-        return Err(error);
+    while let Some((line, text)) = lines.next_line()? {
+        take(line, text)?;
+    }
+    if is_log && tally.totals.keys > 0 {
+        // The file may instead be a list of keys, or have its counts under another name.
+        if tally.totals.repeated == 0 {
+            return Err(InputError::Content {
+                path: name.clone(),
+                line: start.line,
+                problem: "there is no column \"requests\", and no key repeats as in a request log"
+                    .to_owned(),
+                next: "name the column of request counts \"requests\", or pass a list of keys to --keys",
+            });
+        }
+        let note = match columns.has_bytes() {
+            true => "there is no column \"requests\", so each line counts as one request",
+            false => {
+                "there is no column \"requests\" or \"bytes\", so each line counts as one request of 0 bytes"
+            }
+        };
+        progress.note(&name, start.line, note);
     }
     if let Some((line, problem)) = sums.ambiguous {
         return Err(InputError::Content {
@@ -75,6 +78,72 @@ pub(crate) fn visit(
         });
     }
     tally.end()
+}
+
+/// The beginning of a trace's data.
+struct Start<'a> {
+    columns: Columns<'a>,
+    /// The line of the header, or else of the first row.
+    line: u64,
+    /// The rows that were read to find the columns, with their line numbers.
+    rows: Vec<(u64, Vec<u8>)>,
+}
+
+/// Reads until the columns are known. Returns `None` if the file has no rows.
+fn find_start<'a>(
+    lines: &mut Lines<'_>,
+    name: &'a str,
+    raw: bool,
+    progress: &dyn Progress,
+    tally: &mut Tally,
+) -> Result<Option<Start<'a>>, InputError> {
+    // Unparsable leading rows are titles only if a header follows. Otherwise they are a log's keys, or bad data.
+    let (mut rows, mut errors) = (Vec::new(), Vec::new());
+    while let Some((line, text)) = lines.next_line()? {
+        if is_filler(text) {
+            tally.totals.empty_lines += 1;
+            continue;
+        }
+        let detected = Columns::detect(text, name, line, raw);
+        if let Ok((columns, true)) = detected {
+            if !rows.is_empty() {
+                progress.note(name, line, "skipped the rows above this header");
+            }
+            let rows = Vec::new();
+            return Ok(Some(Start {
+                columns,
+                line,
+                rows,
+            }));
+        }
+        rows.push((line, text.to_vec()));
+        match detected {
+            Ok((columns, _)) if errors.is_empty() => {
+                return Ok(Some(Start {
+                    columns,
+                    line,
+                    rows,
+                }));
+            }
+            Err(error) if errors.len() < MAX_TITLE_ROWS => errors.push(error),
+            _ => break,
+        }
+    }
+    if let Some(&(line, _)) = rows.first()
+        && rows.iter().all(|(_, text)| Columns::is_bare_key(text))
+    {
+        let columns = Columns::keys_only(name, raw);
+        return Ok(Some(Start {
+            columns,
+            line,
+            rows,
+        }));
+    }
+    // If several leading rows failed to parse, prefer the error of a header that lacks a column.
+    errors
+        .into_iter()
+        .min_by_key(|error| !matches!(error, InputError::Header { .. }))
+        .map_or(Ok(None), Err)
 }
 
 /// Matches blank and separator-only rows, Markdown code fences and Excel's `sep=` line.

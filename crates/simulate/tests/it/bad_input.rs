@@ -78,7 +78,7 @@ fn an_invalid_trace_line_is_reported_with_its_line_number() {
         ("a,1,1\n\"b,1,1\n", ", line 2: unterminated quote"),
         (
             "key,bytes\na,1\n",
-            ", line 1: the header has no column \"requests\"",
+            ", line 1: there is no column \"requests\", and no key repeats as in a request log",
         ),
         (
             "a,9007199254740991,1\nb,1,1\n",

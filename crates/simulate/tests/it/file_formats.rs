@@ -1,6 +1,13 @@
 //! Files saved by editors and spreadsheets give the clean file's records, or a precise error.
 
-use annulus_simulate::{InputError, lines::Lines, progress::Silent, scenario::Options};
+use std::cell::RefCell;
+
+use annulus_simulate::{
+    InputError,
+    lines::Lines,
+    progress::{Progress, Silent},
+    scenario::Options,
+};
 
 const CLEAN: &str = "key,bytes,requests\nx,1000,12\nz,5,6\nw,7,8\n";
 
@@ -71,7 +78,10 @@ fn ambiguous_trace_rows_are_rejected_with_the_line_number_and_reason() {
         ),
         ("a;one;1\nb;1;1".into(), "line 1: bytes is \"one\""),
         ("\"a,1,1".into(), "line 1: unterminated quote"),
-        ("Title\nkey,bytes\na,1".into(), "line 2: the header has no"),
+        (
+            "Title\nkey,requests\na,1".into(),
+            "line 2: the header has no",
+        ),
         (
             "key,bytes,bytes,requests".into(),
             "line 1: the header has two",
@@ -110,4 +120,62 @@ fn crlf_split_across_reads_is_one_line_end() {
     for expected in [Some((1, &b"first"[..])), Some((2, b"b")), None] {
         assert_eq!(lines.next_key().expect("text"), expected);
     }
+}
+
+#[test]
+fn each_line_of_a_request_log_is_one_request() {
+    let requests = |bytes| ["x", "z", "x"].map(|key| (key.as_bytes().to_vec(), bytes, 1));
+    for (log, bytes) in [
+        ("x\nz\nx", 0),
+        ("\"x\"\r\n\r\n z \r\nx\r\n", 0),
+        ("May\nKey\nx\n\"z\"\nx\n", 0),
+        ("time;key\n1;x\n2;z\n3;x\n", 0),
+        ("key,bytes,op\nx,5,get\nz,5,get\nx,5,set\n", 5),
+    ] {
+        assert_eq!(read(log, false).expect(log), requests(bytes), "{log:?}");
+    }
+    let long = read("a\nb\n".repeat(150), false).expect("a log");
+    assert_eq!(long.len(), 300);
+}
+
+#[test]
+fn a_file_that_may_not_be_a_request_log_is_refused() {
+    for (text, cause) in [
+        ("a\nb\n", "line 1: there is no column"),
+        (
+            "key,bytes,hits\na,1,7\nb,1,9\n",
+            "line 1: there is no column",
+        ),
+        ("1 a 512\n1 a 512\n", "line 1: 1 columns"),
+        ("a,7\na,7\n", "line 1: 2 columns"),
+    ] {
+        let error = read(text, false).expect_err(text).to_string();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+#[test]
+fn a_key_list_with_repeats_points_to_the_trace_flag_once() {
+    struct Notes(RefCell<Vec<(u64, bool)>>);
+
+    impl Progress for Notes {
+        fn start(&self, _: &str, _: Option<u64>) {}
+        fn at(&self, _: u64) {}
+        fn note(&self, _: &str, line: u64, message: &str) {
+            self.0
+                .borrow_mut()
+                .push((line, message.contains("--trace")));
+        }
+    }
+
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, "a\nb\na\nc\nb\n").expect("written");
+    let options = Options {
+        keys: Some(file.path().into()),
+        ..Options::default()
+    };
+    let notes = Notes(RefCell::default());
+    let source = options.source().expect("valid");
+    source.visit(&notes, |_| {}).expect("a list");
+    assert_eq!(notes.0.into_inner(), [(3, true)]);
 }
