@@ -21,6 +21,7 @@ const LAST: &[&str] = &[
 const OWNER: &[&str] = &["owner", "primary", "leader"];
 const NODES: &[&str] = &["node", "member"];
 const REPLICAS: &[&str] = &["replica", "follower", "standby"];
+const TOKEN: &str = "which has the size of a hash token; a map assigns slots, so a ring of tokens cannot be imported";
 
 /// Where a row has its values.
 struct Columns {
@@ -68,13 +69,7 @@ impl Columns {
         {
             text = format!("{text}-{last}");
         }
-        let slots = spans(&text).ok_or_else(|| {
-            format!(
-                "expected slots such as 7 or 0-63, found {}; if a spreadsheet has changed the cell, format its \
-                 column as text",
-                quoted(&text)
-            )
-        })?;
+        let slots = spans(&text).ok_or_else(|| not_slots(&text))?;
         let mut nodes: Vec<String> = Vec::new();
         for &column in &self.nodes {
             let listed = Vec::from_iter(items(row.cell(column)));
@@ -109,6 +104,9 @@ pub(super) fn rows(text: &str) -> Result<Vec<slot_map::Row>, String> {
     let is_title = |row: &&Row| !first_cell(row).starts_with(|it: char| it.is_ascii_digit());
     let start =
         (header.as_ref()).map_or_else(|| all.iter().take_while(is_title).count(), |(at, _)| *at);
+    if header.is_none() {
+        refuse_tokens(&all)?;
+    }
     let mut named = None;
     let mut rows = Vec::new();
     for row in &all[start..] {
@@ -127,6 +125,60 @@ pub(super) fn rows(text: &str) -> Result<Vec<slot_map::Row>, String> {
         }
     }
     Ok(rows)
+}
+
+/// Refuses a table without a slot column, in which most rows have a token instead of slots.
+fn refuse_tokens(rows: &[Row]) -> Result<(), String> {
+    let tokens: Vec<(u32, &String)> = rows
+        .iter()
+        .filter(|row| spans(first_cell(row)).is_none())
+        .filter_map(|row| Some((row.line, row.cells.iter().find(|cell| is_token(cell))?)))
+        .collect();
+    match tokens.first() {
+        Some((line, cell)) if 2 * tokens.len() > rows.len() => {
+            Err(format!("line {line}: found {}, {TOKEN}", quoted(cell)))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Why `cell` has no slots. It names a cause only if the cell's form shows one.
+fn not_slots(cell: &str) -> String {
+    let found = format!("expected slots such as 7 or 0-63, found {}", quoted(cell));
+    if is_token(cell) {
+        format!("{found}, {TOKEN}")
+    } else if is_reformatted(cell) {
+        format!("{found}; if a spreadsheet has changed the cell, format its column as text")
+    } else {
+        found
+    }
+}
+
+/// Whether `cell` has a whole number beyond 32 bits, as the tokens of Cassandra do.
+fn is_token(cell: &str) -> bool {
+    let mut numbers =
+        cell.split(|character: char| !character.is_alphanumeric() && character != '.');
+    numbers.any(|text| {
+        text.parse::<u128>()
+            .is_ok_and(|number| number > u128::from(u32::MAX))
+    })
+}
+
+/// Whether `cell` is a number such as `5.12E+02`, or a date such as `5-Jan` or `1/5/2026`.
+fn is_reformatted(cell: &str) -> bool {
+    const MONTHS: [&str; 12] = [
+        "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
+    ];
+    let cell = cell.to_lowercase();
+    let is_scientific = cell.contains("e+") && cell.replace(',', ".").parse::<f64>().is_ok();
+    let is_date = match cell.split(['-', '/', '.']).collect::<Vec<_>>()[..] {
+        [first, second] => MONTHS.contains(&first) || MONTHS.contains(&second),
+        [first, second, third] => [first, second, third]
+            .iter()
+            .all(|part| number(part).is_some()),
+        _ => false,
+    };
+    is_scientific || is_date
 }
 
 /// A column's name without an ending as in `nodes`, `node_id` or `node2`.

@@ -84,6 +84,29 @@ fn an_unreadable_or_ambiguous_map_is_refused_with_its_line() {
 }
 
 #[test]
+fn a_refusal_names_a_cause_only_if_the_cell_shows_it() {
+    let nodetool = "Address  Rack  Status  Token\n10.0.0.1  r1  Up  -9223372036854775808\n10.0.0.2  r1  Up  3074457345618258602";
+    for (text, blames_spreadsheet, blames_tokens) in [
+        ("0,a\n5.12E+02,b", true, false),
+        ("0,a\n5-Jan,b", true, false),
+        ("0,a\n1/5/2026,b", true, false),
+        ("0,a\n1x,b", false, false),
+        ("0,a\n-1,b", false, false),
+        (
+            "token,node\n-9223372036854775808,a\n-3074457345618258603,b",
+            false,
+            true,
+        ),
+        ("start,end,node\n0,3074457345618258602,a", false, true),
+        (nodetool, false, true),
+    ] {
+        let error = parse(text).unwrap_err();
+        let blames = (error.contains("spreadsheet"), error.contains("hash token"));
+        assert_eq!(blames, (blames_spreadsheet, blames_tokens), "{error}");
+    }
+}
+
+#[test]
 fn a_dump_fits_only_a_ring_that_puts_keys_into_the_same_slots() {
     let ring = RingStatus {
         slot_bits: 1,
