@@ -5,13 +5,11 @@ use std::{collections::HashMap, fmt::Display, sync::LazyLock};
 use annulus_proto::{grpc, v1};
 use bytes::Bytes;
 use prost::Message as _;
-use prost_reflect::{
-    DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
-};
+use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use super::{error::bad_field, parse::parse};
+use super::{error::bad_field, parse::parse, reply::Encoded};
 use crate::{api::status::ApiError, raft};
 
 const SERVICES: [&str; 3] = [
@@ -64,21 +62,14 @@ pub(super) async fn from_json(
     .await
 }
 
-/// Translates a gRPC response with its prefix. Fields with default values are written too, so that a script need not
-/// treat `0`, `false` and `[]` as special cases.
+/// Translates a gRPC response with its prefix.
 pub(super) async fn to_json(
     descriptor: MessageDescriptor,
     framed: Bytes,
 ) -> Result<Vec<u8>, Status> {
     translate(framed.len(), move || {
-        let message = framed.get(PREFIX_BYTES..).unwrap_or_default();
-        let message = DynamicMessage::decode(descriptor, message).map_err(untranslatable)?;
-        let mut json = serde_json::Serializer::new(Vec::new());
-        let options = SerializeOptions::new().skip_default_fields(false);
-        message
-            .serialize_with_options(&mut json, &options)
-            .map_err(untranslatable)?;
-        Ok(json.into_inner())
+        let bytes = framed.get(PREFIX_BYTES..).unwrap_or_default();
+        serde_json::to_vec(&Encoded { descriptor, bytes }).map_err(untranslatable)
     })
     .await
 }

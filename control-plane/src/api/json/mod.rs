@@ -9,6 +9,7 @@ mod error;
 mod lossless;
 mod methods;
 mod parse;
+mod reply;
 mod required;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
