@@ -360,7 +360,8 @@ impl RingView {
             }))
         {
             if self.is_external() {
-                writeln!(out, "  down        {} at {}", node.node, node.endpoint)?;
+                let label = if node.down { "down" } else { "maintenance" };
+                writeln!(out, "  {label:<11} {} at {}", node.node, node.endpoint)?;
                 continue;
             }
             let detail = node
@@ -600,6 +601,26 @@ mod tests {
         let text = String::from_utf8(out).expect("text");
         assert!(text.contains("transition  3 at step 3 copying: 40 slot(s) change, copied 12/40"));
         assert!(text.contains("waits for   n7 to copy 28 ranges"));
+    }
+
+    #[test]
+    fn status_does_not_call_an_external_store_in_maintenance_down() {
+        let node = |name: &str, down| NodeView {
+            node: name.to_owned(),
+            word: Some(Liveness::Maintenance),
+            down,
+            ..NodeView::default()
+        };
+        let ring = RingView {
+            external: Some(ExternalView::default()),
+            nodes: vec![node("a", false), node("b", true)],
+            ..RingView::default()
+        };
+        let mut out = Vec::new();
+        ring.screen(&mut out).expect("memory");
+        let text = String::from_utf8(out).expect("text");
+        assert!(text.contains("  maintenance a at"), "{text}");
+        assert!(text.contains("  down        b at"), "{text}");
     }
 
     #[test]
