@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -17,8 +18,29 @@ import (
 	"annulus.invalid/client/internal/dial"
 )
 
-// All clients share the file CLUSTER.revocations in a cache directory: a SHA-256, and then a ServerList.
-const revocationsExtension = ".revocations"
+const (
+	// Clients share the file CLUSTER.revocations in a cache directory: a SHA-256, and then a ServerList.
+	revocationsExtension = ".revocations"
+	// A frozen process that holds the lock must not stop this client's watch for longer.
+	lockTimeout = time.Second
+	lockPoll    = 5 * time.Millisecond
+)
+
+var errRevocationsLocked = errors.New("another process holds their lock")
+
+// lockRevocations takes the lock CLUSTER.lock. If that file is unusable, the list must still be saved.
+func lockRevocations(path string) (unlock func(), err error) {
+	file, err := os.OpenFile(strings.TrimSuffix(path, revocationsExtension)+".lock", os.O_RDONLY|os.O_CREATE, 0o666)
+	if err != nil {
+		return func() {}, nil
+	}
+	for deadline := time.Now().Add(lockTimeout); isLockedElsewhere(file); time.Sleep(lockPoll) {
+		if time.Now().After(deadline) {
+			return nil, errors.Join(errRevocationsLocked, file.Close())
+		}
+	}
+	return func() { _ = file.Close() }, nil
+}
 
 func (c *Client) savesRevocations() bool { return c.config.TLS != nil && c.config.CacheDir != "" }
 
@@ -59,7 +81,11 @@ func readRevocations(path string) (*annulusv1.Revocations, error) {
 // saveRevocations durably writes a cluster's list, unless the file is at least as new.
 func (c *Client) saveRevocations(list *annulusv1.ServerList) error {
 	path := c.revocationsPath(list.GetClusterId())
-	if saved, _ := readRevocations(path); saved != nil && !dial.IsOlder(saved, list.GetRevocations()) {
+	isSaved := func() bool {
+		saved, _ := readRevocations(path)
+		return saved != nil && !dial.IsOlder(saved, list.GetRevocations())
+	}
+	if isSaved() {
 		return nil
 	}
 	body, err := proto.Marshal(&annulusv1.ServerList{ClusterId: list.GetClusterId(), Revocations: list.GetRevocations()})
@@ -68,6 +94,14 @@ func (c *Client) saveRevocations(list *annulusv1.ServerList) error {
 	}
 	if err := os.MkdirAll(c.config.CacheDir, 0o777); err != nil {
 		return err
+	}
+	unlock, err := lockRevocations(path)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	if isSaved() {
+		return nil
 	}
 	checksum := sha256.Sum256(body)
 	temporary := fmt.Sprintf("%s.%016x.tmp", path, rand.Uint64())

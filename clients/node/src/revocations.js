@@ -1,13 +1,15 @@
 /**
  * The revoked identities of a cluster, in memory and in the cache directory.
  *
- * All clients share the file `CLUSTER.revocations`: a SHA-256, and then a `ServerList`.
+ * Clients in other languages share the file `CLUSTER.revocations`: a SHA-256, and then a `ServerList`. They replace it
+ * under a file lock, which Node.js cannot take. This client therefore only reads that file, and writes each list to
+ * `CLUSTER.revocations.HISTORY-VERSION`, so that an older list never replaces a newer one.
  */
 
 import { createHash, randomUUID } from 'node:crypto';
-import { readFileSync } from 'node:fs';
+import { readFileSync, readdirSync } from 'node:fs';
 import { mkdir, open, rename, rm, writeFile } from 'node:fs/promises';
-import { dirname, join } from 'node:path';
+import { basename, dirname, join } from 'node:path';
 
 import { SERVER_LIST } from './messages.js';
 
@@ -54,18 +56,22 @@ export class Revocations {
 
   /** Writes the list if the file is older. After a failure, the next call retries. */
   async save() {
-    const path = this.#unsaved ? this.#path() : null;
-    if (path === null) return;
+    const [shared, list] = [this.#path(), this.#list];
+    if (!this.#unsaved || shared === null || list === null) return;
+    const path = `${shared}.${list.history}-${list.version}`;
     try {
-      if (order(this.#list) > order(this.#read())) {
-        const body = SERVER_LIST.encode({ clusterId: Buffer.from(this.#clusterId, 'hex'), revocations: this.#list });
+      if (order(list) > order(this.#read())) {
+        const body = SERVER_LIST.encode({ clusterId: Buffer.from(this.#clusterId, 'hex'), revocations: list });
         await replace(path, Buffer.concat([sha256(body), body]));
+        const older = versionsOf(shared).filter((file) => file.order < order(list));
+        await Promise.allSettled(older.map((file) => rm(file.path)));
       }
-      this.#unsaved = this.#warned = false;
+      this.#unsaved = this.#list !== list;
+      this.#warned = false;
     } catch (error) {
       this.#warn(`cannot save the revocations in ${path}: ${error}`);
       // An empty file tells a later start that the list is lost, even on a full disk.
-      await writeFile(path, '').catch(() => {});
+      await writeFile(path, '', { flag: 'wx' }).catch(() => {});
     }
   }
 
@@ -76,8 +82,20 @@ export class Revocations {
 
   /** @returns {List | null} */
   #read() {
-    const path = this.#path();
-    if (path === null) return null;
+    const shared = this.#path();
+    if (shared === null) return null;
+    const namesOf = () => versionsOf(shared).map(({ path }) => path);
+    for (let paths = namesOf(); ; ) {
+      const lists = [shared, ...paths].map((path) => this.#readFile(path));
+      // Another client may have replaced a file with a newer one meanwhile.
+      const now = namesOf();
+      if (now.every((path) => paths.includes(path))) return lists.reduce((a, b) => (order(b) > order(a) ? b : a));
+      paths = now;
+    }
+  }
+
+  /** @param {string} path @returns {List | null} */
+  #readFile(path) {
     try {
       const bytes = readFileSync(path);
       const body = bytes.subarray(CHECKSUM_BYTES);
@@ -95,6 +113,22 @@ export class Revocations {
     if (!this.#warned) process.emitWarning(text, 'AnnulusWarning');
     this.#warned = true;
   }
+}
+
+/** The files that Node.js clients have written beside the shared one. @param {string} shared */
+function versionsOf(shared) {
+  /** @type {string[]} */
+  let names = [];
+  try {
+    names = readdirSync(dirname(shared));
+  } catch {
+    // Reading the shared file reports an unusable directory.
+  }
+  return names.flatMap((name) => {
+    const [, stem, history, version] = /^(.*)\.(\d+)-(\d+)$/.exec(name) ?? [];
+    if (stem !== basename(shared)) return [];
+    return [{ path: join(dirname(shared), name), order: order({ identities: [], history: BigInt(history), version: BigInt(version) }) }];
+  });
 }
 
 /** Replaces the file atomically and durably. @param {string} path @param {Uint8Array} bytes */

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { execFileSync, spawn, spawnSync } from 'node:child_process';
 import { once } from 'node:events';
-import { appendFileSync, copyFileSync, existsSync, readFileSync } from 'node:fs';
+import { appendFileSync, copyFileSync, existsSync, readFileSync, readdirSync } from 'node:fs';
 import { join, resolve } from 'node:path';
 import { test } from 'node:test';
 import { inspect } from 'node:util';
@@ -90,9 +90,13 @@ test('mutual TLS', { skip: !BINARY && 'ANNULUS_BIN is not set' }, async (t) => {
     await until(() => first.status().place && ofRelay.status().endpoint);
     await ofRelay.close();
     run(`access revoke relay/leaked --endpoints ${server} ${flagsOf('root')}`);
-    // Programs in other languages can share the directory.
+    // The format is that of the other languages.
     const name = `${first.table().snapshot.clusterId}.revocations`;
-    const saved = (dir) => (existsSync(join(cwd, dir, name)) ? readFileSync(join(cwd, dir, name), 'latin1') : '');
+    const saved = (dir) => {
+      const files = existsSync(join(cwd, dir)) ? readdirSync(join(cwd, dir)) : [];
+      const found = files.filter((file) => file.startsWith(name) && !file.endsWith('.tmp'));
+      return found.length === 1 ? readFileSync(join(cwd, dir, found[0]), 'latin1') : '';
+    };
     await until(() => saved('cache').includes('leaked') && saved('cache') === saved('n1/agent'));
     await first.close();
     const second = new Client(relay, 'users', options);

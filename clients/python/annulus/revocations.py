@@ -1,6 +1,6 @@
 """The revoked identities of a cluster, in memory and in the cache directory.
 
-All clients share the file ``CLUSTER.revocations``: a SHA-256, and then a ``ServerList``.
+Clients share the file ``CLUSTER.revocations``: a SHA-256, and then a ``ServerList``.
 """
 
 from __future__ import annotations
@@ -10,12 +10,21 @@ import hashlib
 import logging
 import os
 import secrets
+import sys
+import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from .messages import MAX_MESSAGE_BYTES, SERVER_LIST
 
+if sys.platform != "win32":
+    import fcntl
+
 _CHECKSUM_BYTES = 32
+# A frozen process that holds the lock must not stop the watch for more seconds.
+_LOCK_TIMEOUT = 1.0
+_LOCK_POLL = 0.005
 
 
 def _order(revoked: dict[str, Any] | None) -> tuple[int, int]:
@@ -49,6 +58,13 @@ class Revocations:
         path = self._path()
         if path is None or not self._unsaved:
             return
+        with _locked(path.with_suffix(".lock")) as is_locked_elsewhere:
+            if is_locked_elsewhere:
+                self._warn(f"cannot save {path}: another process holds its lock")
+            else:
+                self._write(path)
+
+    def _write(self, path: Path) -> None:
         try:
             if _order(self._list) > _order(self._read()):
                 cluster_id = bytes.fromhex(path.stem)
@@ -93,6 +109,29 @@ class Revocations:
             # A log handler that raises must not end the watch thread.
             with contextlib.suppress(Exception):
                 logging.getLogger("annulus").warning("%s", text)
+
+
+@contextlib.contextmanager
+def _locked(path: Path) -> Iterator[bool]:
+    """Holds the lock, or yields True if another process keeps it.
+
+    A file system without locks must still get the list.
+    """
+    deadline, is_locked_elsewhere = time.monotonic() + _LOCK_TIMEOUT, False
+    with contextlib.ExitStack() as cleanup:
+        with contextlib.suppress(OSError):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            file = os.open(path, os.O_RDONLY | os.O_CREAT, 0o666)
+            cleanup.callback(os.close, file)
+            while sys.platform != "win32" and not is_locked_elsewhere:
+                with contextlib.suppress(BlockingIOError):
+                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    # Closing is not enough if the process has forked meanwhile.
+                    cleanup.callback(fcntl.flock, file, fcntl.LOCK_UN)
+                    break
+                time.sleep(_LOCK_POLL)
+                is_locked_elsewhere = time.monotonic() > deadline
+        yield is_locked_elsewhere
 
 
 def _replace(path: Path, data: bytes) -> None:
