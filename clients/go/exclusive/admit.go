@@ -79,7 +79,7 @@ func (a *Admission) Check() error {
 	// The lease is read first: one that was granted after the slot was taken must not count.
 	leased := a.service.leased()
 	a.slot.mu.Lock()
-	taken := a.slot.fences != a.fences || a.closed != nil && a.closed.Err() != nil
+	taken := a.slot.fences != a.fences || a.abandoned || a.closed != nil && a.closed.Err() != nil
 	a.slot.mu.Unlock()
 	if leased && !taken && !a.failed.Load() {
 		return nil

@@ -35,7 +35,8 @@ type flight struct {
 	closed context.Context
 	close  context.CancelFunc
 	// The slot's lock guards these. began is zero for a long-lived request.
-	began, signaled time.Time
+	began, signaled   time.Time
+	isTask, abandoned bool
 }
 
 // begin requires mu.
@@ -101,6 +102,24 @@ func (s *slot) closeOverdue(grace time.Duration, stop *nodeStop, next time.Durat
 		}
 	}
 	return next
+}
+
+// abandon closes and forgets the flights that have ignored their signal, and returns how many. It requires mu.
+func (s *slot) abandon() (count int) {
+	for f := range s.flights {
+		if f.signaled.IsZero() || time.Since(f.signaled) < abandonNotice {
+			continue
+		}
+		f.abandoned = true
+		if f.canClose() {
+			f.close()
+		}
+		s.isWorkerAbandoned = s.isWorkerAbandoned || f.isTask
+		delete(s.flights, f)
+		s.wake()
+		count++
+	}
+	return count
 }
 
 // maxWait stands in for no limit.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/http"
 	"time"
@@ -26,6 +27,7 @@ type drainResult struct {
 // Shutdown asks the sidecar to drain this node. It returns when the slots have moved and the ring's soak has ended,
 // or when ctx does. Call it on SIGTERM, keep serving until it returns, and then stop the server.
 //
+// After 60% of the time, slots move without waiting for the requests that ignore [Leaving].
 // It fails if this node still has slots then, or if the sidecar cannot drain.
 func (s *Service) Shutdown(ctx context.Context) error {
 	if _, ok := ctx.Deadline(); !ok {
@@ -34,7 +36,8 @@ func (s *Service) Shutdown(ctx context.Context) error {
 		defer cancel()
 	}
 	deadline, _ := ctx.Deadline()
-	s.stopping.Store(&nodeStop{time.Now(), time.Until(deadline)})
+	stop := &nodeStop{time.Now(), time.Until(deadline)}
+	s.stopping.Store(stop)
 	if s.closes {
 		defer s.forwardings.stop(s.grace)
 	}
@@ -51,10 +54,27 @@ func (s *Service) Shutdown(ctx context.Context) error {
 		case ctx.Err() != nil:
 			return fmt.Errorf("exclusive: %d slot(s) were not handed over: %w", left, ctx.Err())
 		}
+		if stop.isLate() {
+			s.abandonRequests()
+		}
 		select {
 		case <-ctx.Done():
 		case <-time.After(shutdownPoll):
 		}
+	}
+}
+
+// abandonRequests is for a process that is about to exit, where waiting any longer would lose the slots' state.
+func (s *Service) abandonRequests() {
+	t, count := s.table.Load(), 0
+	if t == nil {
+		return
+	}
+	for i := range t.slots {
+		t.slots[i].locked(func() { count += t.slots[i].abandon() })
+	}
+	if count > 0 {
+		slog.Warn("abandoned requests that ignored their signal", "requests", count)
 	}
 }
 

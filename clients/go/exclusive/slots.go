@@ -67,6 +67,8 @@ type slot struct {
 	// hasWorker is whether a worker runs for the slot, and gained is the tenure in which its Gained has succeeded.
 	hasWorker bool
 	gained    tenure
+	// isWorkerAbandoned is whether the worker is in a task for which a handover no longer waits.
+	isWorkerAbandoned bool
 	// changed is set only while a hook or a worker waits for the slot.
 	changed chan struct{}
 	// imported is the digest of the last import, until the slot is served or deleted.
@@ -114,12 +116,13 @@ func (s *slot) quiet() bool {
 
 // idle requires mu.
 func (s *slot) idle() bool {
-	return len(s.flights) == 0 && !s.hasWorker
+	return len(s.flights) == 0 && (!s.hasWorker || s.isWorkerAbandoned)
 }
 
 func (s *slot) end(f *flight) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.isWorkerAbandoned = s.isWorkerAbandoned && !f.isTask
 	if delete(s.flights, f); len(s.flights) == 0 {
 		s.wake()
 	}

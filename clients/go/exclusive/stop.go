@@ -11,6 +11,8 @@ const (
 	stopNotice = 100 * time.Millisecond
 	// minRequestTime is how long an ordinary request may always run.
 	minRequestTime = 500 * time.Millisecond
+	// abandonNotice is how long a request has had its signal before a shutdown call abandons it.
+	abandonNotice = time.Second
 	// stopPoll is how often a waiting release checks whether a stop has shortened the grace.
 	stopPoll = 250 * time.Millisecond
 )
@@ -31,6 +33,11 @@ func (s *nodeStop) timeLeft(f *flight, grace time.Duration) time.Duration {
 	// The second half of the timeout is kept for moving the state.
 	shared := min(grace-min(age, elapsed), s.timeout/2-elapsed)
 	return min(grace-sinceSignal, max(shared, stopNotice-sinceSignal, minRequestTime-age))
+}
+
+// isLate reports whether a shutdown call abandons requests. Those that were closed at half time have had time to end.
+func (s *nodeStop) isLate() bool {
+	return time.Since(s.began) >= s.timeout/5*3
 }
 
 // isLongLived reports whether a request opens a WebSocket or an event stream, which does not end by itself.

@@ -110,7 +110,9 @@ func (w slotWorker) enter() *flight {
 	if !w.slot.served || w.service.tenure(w.slot) != w.tenure {
 		return nil
 	}
-	return w.slot.begin(false)
+	task := w.slot.begin(false)
+	task.isTask = true
+	return task
 }
 
 // nextTask returns nil once the slot is released and idle, or is lost. Until then, a released slot may resume.

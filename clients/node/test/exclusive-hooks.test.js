@@ -201,3 +201,21 @@ test('system sleep counts against the lease, and setting the clock does not', { 
   wall.mock.mockImplementation(() => now + 7_200_000);
   assert.deepEqual(service.exclusive.servedSlots(), []);
 });
+
+test('a shutdown call abandons a request and a task that ignore their signal', async (t) => {
+  const [entered, stuck] = [gate(), gate()];
+  const handler = async (_, response) => {
+    entered.open();
+    await stuck;
+    response.end('late');
+  };
+  const service = await start(t, { handler, worker: { run: () => stuck } });
+  await service.routeTo(service.source);
+  const request = service.call(0);
+  await entered;
+  const stopped = service.exclusive.shutdown({ timeoutMs: 1_500 }).catch(() => {});
+  assert.ok((await service.ok('release', [0], { wait_ms: 10_000 })).cursor);
+  stuck.open();
+  assert.equal((await request).status, 502);
+  await stopped;
+});

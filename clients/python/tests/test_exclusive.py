@@ -675,6 +675,21 @@ class Frameworks(Case):
 
         await self.expect(502, (await self.install(app)).request())
 
+    async def test_a_shutdown_call_abandons_a_request_that_ignores_its_signal(
+        self,
+    ) -> None:
+        service = await Service().start(SLOT)
+        await service.route("n1", "127.0.0.1:1")
+        service.gate.clear()
+        request = await self.waiting(service.request())
+        with mock.patch("annulus.exclusive.flight.ABANDON_NOTICE", 0):
+            stopping = asyncio.create_task(service.slots.shutdown(timeout=1))
+            reply = await service.hook("release", [SLOT], wait_ms=5_000)
+        stopping.cancel()
+        self.assertIn("cursor", reply.json())
+        service.gate.set()
+        await self.expect(502, request)
+
     async def test_the_counter_example_keeps_counts_through_a_move(self) -> None:
         path = str(Path(__file__).parents[1] / "examples" / "counter.py")
         source, target = Service(), Service("n2")

@@ -1,5 +1,7 @@
 /** A request or a task in flight, and how it is told to end. */
 
+import { ABANDON_NOTICE_MS } from './stop.js';
+
 /**
  * @import { Ownership } from '../../exclusive.js'
  * @import { Stop } from './stop.js'
@@ -35,6 +37,10 @@ export class Admission {
   /** Whether it has ignored an earlier signal, and nothing more can end it. */
   get isStuck() {
     return this.#signaledMs !== null && this.close === null;
+  }
+
+  get hasIgnoredSignal() {
+    return this.#signaledMs !== null && performance.now() >= this.#signaledMs + ABANDON_NOTICE_MS;
   }
 
   signal() {

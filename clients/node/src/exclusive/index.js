@@ -184,6 +184,7 @@ export class Exclusive {
         const reason = state.drainError ?? `${timeoutMs} ms have passed${isSilent ? ', and the sidecar has stopped calling' : ''}`;
         if (isOver) throw new Error(`${left} slot(s) were not handed over: ${reason}`);
       }
+      if (state.stop.isLate) state.abandonRequests();
       await sleep(SHUTDOWN_POLL_MS);
     }
   }

@@ -55,6 +55,8 @@ export class State {
   #waiters = new Set();
   /** @type {Map<number, SlotWorker>} */
   #workers = new Map();
+  /** Slots whose worker is in a task for which a handover no longer waits. @type {Set<number>} */
+  #abandonedWorkers = new Set();
   #worker;
 
   /** @param {Worker | null} worker */
@@ -105,7 +107,26 @@ export class State {
   /** @param {Admission} admission */
   finish(admission) {
     const { slot } = admission.ownership;
-    if (!admission.isTask) this.tally.add(slot, admission.cost, performance.now() - admission.startedMs);
+    if (admission.isTask) this.#abandonedWorkers.delete(slot);
+    else this.tally.add(slot, admission.cost, performance.now() - admission.startedMs);
+    this.#forget(admission);
+  }
+
+  /** Stops waiting for what has ignored its signal. The process is about to exit, so waiting would lose the slot's state. */
+  abandonRequests() {
+    const overdue = [...this.#inFlight.values()].flatMap((admissions) => [...admissions].filter(({ hasIgnoredSignal }) => hasIgnoredSignal));
+    for (const admission of overdue) {
+      admission.revoked = true;
+      admission.cutOff();
+      if (admission.isTask) this.#abandonedWorkers.add(admission.ownership.slot);
+      this.#forget(admission);
+    }
+    if (overdue.length > 0) process.emitWarning(`abandoned ${overdue.length} request(s) that ignored their signal`, 'AnnulusWarning');
+  }
+
+  /** @param {Admission} admission */
+  #forget(admission) {
+    const { slot } = admission.ownership;
     const admissions = this.#inFlight.get(slot);
     admissions?.delete(admission);
     if (admissions?.size) return;
@@ -125,7 +146,7 @@ export class State {
 
   /** Whether a request or a worker still runs in the slot. @param {number} slot */
   isBusy(slot) {
-    return this.#inFlight.has(slot) || this.#workers.has(slot);
+    return this.#inFlight.has(slot) || (this.#workers.has(slot) && !this.#abandonedWorkers.has(slot));
   }
 
   /** Whether requests can change the slot's state. @param {number} slot */

@@ -8,16 +8,25 @@ export const STOP_TIMEOUT_MS = 25_000;
 const NOTICE_MS = 100;
 /** How long an ordinary request may always run. */
 const MIN_REQUEST_MS = 500;
+/** How long a request has had its signal before a shutdown call abandons it. */
+export const ABANDON_NOTICE_MS = 1_000;
 
 export class Stop {
   #beganMs;
   #cutoffMs;
+  #lateMs;
 
   /** @param {number} beganMs @param {number} timeoutMs */
   constructor(beganMs, timeoutMs) {
     this.#beganMs = beganMs;
     // The second half of the timeout is kept for moving the state.
     this.#cutoffMs = beganMs + timeoutMs / 2;
+    this.#lateMs = beganMs + timeoutMs * 0.6;
+  }
+
+  /** Whether a shutdown call abandons requests. Those that were closed at half time have had time to end. */
+  get isLate() {
+    return performance.now() >= this.#lateMs;
   }
 
   /**

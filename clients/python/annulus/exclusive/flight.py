@@ -7,7 +7,7 @@ import math
 import time
 from dataclasses import dataclass, field
 
-from .stop import Stop
+from .stop import ABANDON_NOTICE, Stop
 
 
 @dataclass(frozen=True)
@@ -41,6 +41,10 @@ class Admission:
     def is_stuck(self) -> bool:
         """Whether it has ignored an earlier signal, and nothing more can end it."""
         return self.leaving.is_set() and (self.grace is None or self.closed.is_set())
+
+    @property
+    def has_ignored_signal(self) -> bool:
+        return time.monotonic() >= self._signaled + ABANDON_NOTICE
 
     def signal(self) -> None:
         self._signaled = min(self._signaled, time.monotonic())

@@ -151,6 +151,9 @@ class Slots:
         Await it on SIGTERM, on the server's event loop, while the server still accepts
         connections. A lifespan handler runs too late for that. Raises ``ShutdownError``
         if slots are left after ``timeout`` seconds, or if the sidecar cannot drain.
+
+        After 60% of ``timeout``, slots move without waiting for the requests that
+        ignore ``leaving``.
         """
         if not timeout >= 0:
             raise ValueError(f"timeout must be 0 or more seconds, found {timeout!r}")
@@ -186,7 +189,7 @@ class Slots:
             await self.shutdown()
 
     async def _hand_over(self, state: State, timeout: float) -> None:
-        state.stop = Stop(time.monotonic(), timeout)
+        stop = state.stop = Stop(time.monotonic(), timeout)
         state.notify()
         deadline = time.monotonic() + timeout
         while state.drain_error != "":
@@ -202,6 +205,8 @@ class Slots:
                     raise ShutdownError(
                         f"{left} slot(s) were not handed over: {reason}"
                     )
+            if stop.is_late(now):
+                state.abandon_requests()
             await asyncio.sleep(_SHUTDOWN_POLL)
 
     def _in_this_process(self) -> tuple[State, Peers]:

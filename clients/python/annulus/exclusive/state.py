@@ -72,6 +72,8 @@ class State:
         self._callbacks = callbacks
         self._work = work
         self._problem = ("", -math.inf)
+        # Slots whose worker is in a task for which a handover no longer waits.
+        self._abandoned_workers: set[int] = set()
         self._workers: dict[int, SlotWorker] = {}
         self._sessions = 0
         self._expiry: asyncio.TimerHandle | None = None
@@ -171,7 +173,8 @@ class State:
         return slot in self._in_flight
 
     def _is_busy(self, slot: int) -> bool:
-        return slot in self._in_flight or slot in self._workers
+        has_worker = slot in self._workers and slot not in self._abandoned_workers
+        return slot in self._in_flight or has_worker
 
     def _revoke(self, slot: int) -> None:
         if worker := self._workers.get(slot):
@@ -207,6 +210,31 @@ class State:
         if not admission.is_task:
             busy_ns = time.perf_counter_ns() - admission.started_ns
             self.tally.add(slot, admission.cost, busy_ns)
+        else:
+            self._abandoned_workers.discard(slot)
+        if admission in self.admissions(slot):
+            self._forget(admission)
+
+    def abandon_requests(self) -> None:
+        """Stops waiting for what has ignored its signal. It can no longer respond.
+
+        The process is about to exit, so waiting would lose the slot's state.
+        """
+        running = [flight for slot in self._in_flight.values() for flight in slot]
+        overdue = [flight for flight in running if flight.has_ignored_signal]
+        for admission in overdue:
+            admission.revoked = True
+            admission.cut_off()
+            if admission.is_task:
+                self._abandoned_workers.add(admission.ownership.slot)
+            self._forget(admission)
+        if overdue:
+            log.warning(
+                "abandoned %d request(s) that ignored their signal", len(overdue)
+            )
+
+    def _forget(self, admission: Admission) -> None:
+        slot = admission.ownership.slot
         self._in_flight[slot].remove(admission)
         if not self._in_flight[slot]:
             del self._in_flight[slot]

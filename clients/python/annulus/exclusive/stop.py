@@ -15,12 +15,21 @@ STOP_TIMEOUT = 25.0
 NOTICE = 0.1
 # How long an ordinary request may always run.
 MIN_REQUEST_TIME = 0.5
+# How long a request has had its signal before a shutdown call abandons it.
+ABANDON_NOTICE = 1.0
 
 
 @dataclass(frozen=True)
 class Stop:
     began: float
     timeout: float = STOP_TIMEOUT
+
+    def is_late(self, now: float) -> bool:
+        """Whether a shutdown call abandons requests.
+
+        Those that were closed at half time have had time to end.
+        """
+        return now >= self.began + self.timeout * 0.6
 
     def due(self, grace: float, signaled: float, started: float) -> float:
         """When a request is closed at the latest."""
