@@ -139,6 +139,7 @@ impl Sidecar {
         let shared = Arc::new(Shared {
             address: Some(service.address()),
             supports_exclusive: service.supports_exclusive(),
+            copies_state: service.copies_state(),
             dir: config.dir.clone(),
             input: tokio::sync::watch::Sender::new(input),
             ..Shared::default()

@@ -332,6 +332,10 @@ impl Service for Remote {
         self.post("lost", batch, None).await
     }
 
+    fn copies_state(&self) -> bool {
+        self.hooks.is_some()
+    }
+
     fn supports_exclusive(&self) -> bool {
         self.hooks.is_some()
     }

@@ -53,7 +53,7 @@ pub trait Service: Send + Sync + 'static {
 
     /// Replaces the state of incoming slots with a copy from `source`, which is `None` if no
     /// replica is up. The switch waits until this has succeeded for every slot that has a source, even past
-    /// the ring's warm-up limit. The future is dropped if the move is aborted. Not called on a ring without warm-up.
+    /// the ring's warm-up limit. The future is dropped if the move is aborted. Not called without a warm-up, or with one of 0.
     fn prepare(
         &self,
         batch: &Batch,
@@ -61,6 +61,12 @@ pub trait Service: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), Error>> + Send {
         let _ = (batch, source);
         async { Ok(()) }
+    }
+
+    /// Return true if you implement [`Self::prepare`]. On a ring without a warm-up, a move to this node then waits for
+    /// the operator instead of losing the state.
+    fn copies_state(&self) -> bool {
+        false
     }
 
     /// This node is now a replica of the slots. Requests for them may arrive before this call.

@@ -20,6 +20,7 @@ pub(crate) struct Shared {
     /// The service's address.
     pub address: Option<Endpoint>,
     pub supports_exclusive: bool,
+    pub copies_state: bool,
     /// The agent's directory.
     pub dir: PathBuf,
     pub catalog: Catalog,
@@ -90,6 +91,12 @@ impl Shared {
         } else {
             Ok(())
         }
+    }
+
+    /// Whether moves call `prepare`. A warm-up of 0 asks for moves without state.
+    pub fn prepares(&self) -> bool {
+        let guard = self.guard.get();
+        guard.is_some_and(|guard| guard.copies_slots() && !guard.warm_up_limit().is_zero())
     }
 
     /// The ring's number of slots, or 0 before the first view.

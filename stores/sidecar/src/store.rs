@@ -124,9 +124,8 @@ impl CacheStore for Shared {
         }
         let view = Arc::new(view.clone());
         // After the warm-up, the agent of a restarted sidecar may not ask for the copies any more.
-        let is_overdue = self.guard.wait().copies_slots()
-            && warm_up::awaits_copies(&view)
-            && view.step() != Some(Step::Copying);
+        let is_overdue =
+            self.prepares() && warm_up::awaits_copies(&view) && view.step() != Some(Step::Copying);
         self.input.send_modify(|input| {
             if is_overdue {
                 input.warm_up = view.session();
@@ -151,8 +150,10 @@ impl CacheStore for Shared {
     }
 
     fn warm_up(&self, session: SessionId, slot: Slot) -> Option<WarmUp> {
-        self.input
-            .send_if_modified(|input| input.warm_up.replace(session) != Some(session));
+        if self.prepares() {
+            self.input
+                .send_if_modified(|input| input.warm_up.replace(session) != Some(session));
+        }
         let mut prepared = self.prepared.subscribe();
         Some(Box::pin(async move {
             let warm = prepared.wait_for(|slots| slots.contains(&(session, slot)));

@@ -4,7 +4,7 @@
 //! the later steps need this node's acknowledgements too, and each of those arrives together with the report.
 
 use annulus_agent::NodeView;
-use annulus_ring::{Slot, Step};
+use annulus_ring::{Availability, Slot, Step};
 
 use crate::shared::Shared;
 
@@ -26,7 +26,13 @@ pub(crate) fn awaits_copies(view: &NodeView) -> bool {
 pub(crate) fn obstacle(shared: &Shared) -> Option<String> {
     let guard = shared.guard.get()?;
     let view = guard.view();
-    if guard.is_exclusive() || !guard.copies_slots() || !awaits_copies(&view) {
+    if guard.is_exclusive() {
+        return None;
+    }
+    if !guard.copies_slots() {
+        return missing_warm_up(shared, &view);
+    }
+    if !shared.prepares() || !awaits_copies(&view) {
         return None;
     }
     let (restarts, since) = {
@@ -45,7 +51,30 @@ pub(crate) fn obstacle(shared: &Shared) -> Option<String> {
         error.or_else(|| is_late.then(|| "the prepare hook has not finished".to_owned()))?;
     Some(format!(
         "{cause}; the switch waits for the copy. To move slots without their state, abort the change and run \
-         `annulus ring set {} --warm-up off`",
+         `annulus ring set {} --warm-up 0s`",
         view.ring
     ))
+}
+
+/// Why a ring without a warm-up must not move slots to a service that could copy them.
+fn missing_warm_up(shared: &Shared, view: &NodeView) -> Option<String> {
+    let lookup = view.lookup.as_ref()?;
+    if !shared.copies_state || view.step()? >= Step::Switched {
+        return None;
+    }
+    let slots = || (0..).map(Slot).take(view.slot_count());
+    // A dead node's removal must not wait, because its slots are unavailable.
+    let replaces_dead_node = slots().any(|slot| {
+        let losers = view.sets(slot).losers();
+        losers
+            .filter_map(|loser| lookup.member(loser))
+            .any(|member| member.availability != Availability::Up)
+    });
+    let ring = &view.ring;
+    (!replaces_dead_node && slots().any(|slot| is_incoming(view, slot))).then(|| {
+        format!(
+            "the ring has no warm-up, so slots would move without their state. Abort the change and run \
+             `annulus ring set {ring} --warm-up 10m`, or `--warm-up 0s` to accept that"
+        )
+    })
 }

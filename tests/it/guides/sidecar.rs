@@ -224,7 +224,7 @@ async fn sidecar_failures_show_in_status_and_hooks_are_called_again_after_a_rest
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs python3"]
+#[ignore = "long(services): needs python3"]
 async fn slots_do_not_switch_while_prepare_fails_even_after_the_warm_up() {
     let (cluster, _nodes) = bootstrap("--warm-up 2s --slot-bits 4 --soak 0s").await;
     let flags = format!("--join --hooks http://{}", ports::free_endpoint());
@@ -252,9 +252,38 @@ async fn slots_do_not_switch_while_prepare_fails_even_after_the_warm_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs python3"]
+async fn a_ring_without_a_warm_up_moves_slots_only_after_a_confirmation() {
+    let (cluster, _nodes) = bootstrap("--slot-bits 4 --soak 0s").await;
+    let n3 = Node::start(&cluster, "n3", "--hooks /annulus");
+    cluster.registered(RING, &["n3"]).await;
+    let join = format!("node join {RING} n3 --detach -o json");
+    let accepted = run(&cluster, &join).await.done().stdout;
+    let accepted: Value = serde_json::from_str(&accepted).expect("JSON");
+    wait_for(&cluster, "the join to be held", |show| {
+        let mut nodes = show["nodes"].as_array().into_iter().flatten();
+        assert!(!nodes.any(|found| found["node"] == "n3" && found["state"] == "active"));
+        show["transition"].to_string().contains("--warm-up 0s")
+    })
+    .await;
+
+    let change = accepted["change_id"].as_str().expect("a decimal string");
+    let _ = run(&cluster, &format!("change abort {RING} {change}"))
+        .await
+        .done();
+    wait_for(&cluster, "the abort", |show| show["transition"].is_null()).await;
+    let _ = run(&cluster, &format!("ring set {RING} --warm-up 0s"))
+        .await
+        .done();
+    cluster.registered(RING, &["n3"]).await;
+    cluster.run_change("join", RING, "n3").await;
+    assert_eq!(n3.calls("prepare"), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long(services): needs python3"]
 async fn a_member_that_has_rejoined_restarts_without_a_warning_of_old_state() {
-    let (cluster, [mut n1, _n2]) = bootstrap("--soak 0s").await;
+    let (cluster, [mut n1, _n2]) = bootstrap("--warm-up 0s --soak 0s").await;
     n1.agent.signal("TERM");
     assert!(n1.agent.ends(CHANGE_TIMEOUT).await.success());
     n1.agent.start();
@@ -283,7 +312,7 @@ async fn wait_for_finding(cluster: &Cluster, text: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs python3"]
 async fn check_shows_a_refused_drain_and_a_service_that_may_have_old_state() {
-    let (cluster, [mut n1, mut n2]) = bootstrap("--slot-bits 4 --soak 0s").await;
+    let (cluster, [mut n1, mut n2]) = bootstrap("--warm-up 0s --slot-bits 4 --soak 0s").await;
     n2.agent.kill().await;
     let gained = n2.calls("gained");
     n2.agent.start();
@@ -350,7 +379,7 @@ async fn a_replica_stays_down_until_its_service_has_deleted_the_slots_that_faile
 }
 
 async fn rejoin_after_removal(by_hand: bool) {
-    let (cluster, _nodes) = bootstrap("--slot-bits 4 --soak 0s").await;
+    let (cluster, _nodes) = bootstrap("--warm-up 0s --slot-bits 4 --soak 0s").await;
     let mut n3 = Node::start(&cluster, "n3", "--hooks /annulus --join --drain-on-exit");
     wait_until_active(&cluster, "n3").await;
     let auto_remove = format!("ring auto-remove {RING} --after 1s");
