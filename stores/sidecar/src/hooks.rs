@@ -144,7 +144,7 @@ impl<S: Service> Hooks<S> {
         let own = view.own.filter(|_| !input.left && !input.is_outdated);
         let member = own.and_then(|own| lookup.member(own));
         let is_up = member.is_some_and(|it| it.availability == Availability::Up);
-        let warming = input.warming();
+        let warming = input.preparing().filter(|_| self.shared.prepares());
         self.shared.prepared.send_if_modified(|prepared| {
             prepared.retain(|(session, slot)| {
                 self.delivered.get(slot) == Some(&Hook::Prepare(*session))
@@ -217,7 +217,7 @@ impl<S: Service> Hooks<S> {
                 let mut inputs = self.shared.input.subscribe();
                 tokio::select! {
                     biased;
-                    _ = inputs.wait_for(|input| input.warming() != Some(session)) => None,
+                    _ = inputs.wait_for(|input| input.preparing() != Some(session)) => None,
                     result = self.service.prepare(batch, source) => Some(result),
                 }
             }

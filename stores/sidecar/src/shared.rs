@@ -10,7 +10,7 @@ use std::{
 };
 
 use annulus_agent::{EpochGuard, NodeView, Usage, cache::Catalog};
-use annulus_ring::{Availability, Endpoint, MemberState, SessionId, Slot};
+use annulus_ring::{Availability, Endpoint, MemberState, SessionId, Slot, Step};
 use tokio::{sync::watch::Sender, time::Instant};
 
 use crate::{load::Meter, stops::Stop, warm_up::awaits_copies};
@@ -166,8 +166,15 @@ pub(crate) struct Input {
 }
 
 impl Input {
-    /// The transition that is waiting for the service's `prepare` hook, if any.
+    /// The transition that is in its warm-up, if any. An exclusive ring must not call `prepare` later, because that
+    /// could replace a batch's final copy.
     pub fn warming(&self) -> Option<SessionId> {
+        let step = self.view.as_ref()?.step();
+        self.preparing().filter(|_| step == Some(Step::Copying))
+    }
+
+    /// The transition whose switch on a plain ring is waiting for the service's `prepare` hook, if any.
+    pub fn preparing(&self) -> Option<SessionId> {
         let view = self.view.as_ref()?;
         self.warm_up
             .filter(|session| view.session() == Some(*session) && awaits_copies(view) && !self.left)

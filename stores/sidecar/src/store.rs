@@ -150,10 +150,8 @@ impl CacheStore for Shared {
     }
 
     fn warm_up(&self, session: SessionId, slot: Slot) -> Option<WarmUp> {
-        if self.prepares() {
-            self.input
-                .send_if_modified(|input| input.warm_up.replace(session) != Some(session));
-        }
+        self.input
+            .send_if_modified(|input| input.warm_up.replace(session) != Some(session));
         let mut prepared = self.prepared.subscribe();
         Some(Box::pin(async move {
             let warm = prepared.wait_for(|slots| slots.contains(&(session, slot)));
