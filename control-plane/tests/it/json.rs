@@ -632,6 +632,11 @@ async fn a_missing_or_null_field_never_reverses_a_call() {
         ("SetAvailability", json!({"node": "a"}), "down"),
         ("SetSelfService", json!({}), "allowed"),
         ("UnpinRanges", json!({"node": "a"}), "slots"),
+        (
+            "MaintainNode",
+            json!({"node": "a", "accept": true}),
+            "for_ms",
+        ),
     ] {
         refused(method, fields.clone(), field).await;
         fields[field] = Value::Null;
@@ -652,6 +657,9 @@ async fn a_missing_or_null_field_never_reverses_a_call() {
     )
     .await;
     refused("AdoptRing", json!({"dry_run": null}), "dry_run").await;
+    refused("SetWarmUp", json!({"warm_up": {}}), "limit_ms").await;
+    let pin = json!({"node": "a", "slots": [{"first": null, "last": 5}]});
+    refused("PinRanges", pin, "first").await;
     refused(
         "HoldRing",
         json!({"reason": "x", "release": true}),

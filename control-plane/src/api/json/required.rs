@@ -23,7 +23,7 @@ enum Rule {
 }
 
 /// Each message, its field, the rule, and what the field's default would do.
-const RULES: [(&str, &str, Rule, &str); 13] = [
+const RULES: [(&str, &str, Rule, &str); 17] = [
     (
         "CreateRingRequest",
         "hash_tags",
@@ -48,6 +48,10 @@ const RULES: [(&str, &str, Rule, &str); 13] = [
         Rule::OrFlag("off"),
         "turn the warm-up off",
     ),
+    ("WarmUp", "limit_ms", Rule::Explicit, "turn the warm-up off"),
+    // Generated clients leave out a 0, which is an ordinary slot.
+    ("SlotSpan", "first", Rule::NotNull, "start at slot 0"),
+    ("SlotSpan", "last", Rule::NotNull, "end at slot 0"),
     (
         "DiscardRetainedRequest",
         "node",
@@ -77,18 +81,24 @@ const RULES: [(&str, &str, Rule, &str); 13] = [
         "UnpinRequest",
         "slots",
         Rule::Explicit,
-        "unpin all of the node's slots",
+        "unpin all of the node's slots, as [] does",
     ),
     (
         "PlannedUnpin",
         "slots",
         Rule::Explicit,
-        "unpin all of the node's slots",
+        "unpin all of the node's slots, as [] does",
     ),
     (
         "MaintainRequest",
         "for_ms",
         Rule::NotNull,
+        "end the maintenance",
+    ),
+    (
+        "MaintainRequest",
+        "for_ms",
+        Rule::ExplicitIf("accept"),
         "end the maintenance",
     ),
     (
@@ -141,5 +151,5 @@ pub(super) fn check_flags(request: &DynamicMessage, stated: &Stated) -> Result<(
 }
 
 fn missing(field: &str, effect: &str) -> String {
-    format!("{field}: found no value, and the default would {effect}; give a value")
+    format!("{field}: found no value, and the default would {effect}; set this field in the object")
 }
