@@ -734,7 +734,8 @@ pub enum Rejection {
     /// A member's ID was used with a new directory: its disk was wiped, or another node has the same ID.
     #[error(
         "node {node} is already a member at {endpoint}, but this directory is new or has lost its \
-         agent's file `identity`; restore the old directory, or if it is lost, run `annulus node rebuild RING {node}`"
+         agent's file `identity`; restore the old directory, or if it is lost, run `annulus node rebuild RING {node}`; \
+         a ring with one replica needs `annulus node remove RING {node} --dead` instead"
     )]
     EmptiedDirectory {
         /// The connecting node.
