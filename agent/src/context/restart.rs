@@ -18,6 +18,10 @@ pub(crate) struct State {
     pub catching_up: u32,
     /// Set once the process is about to stop: how long it expects to be away, in ms.
     pub away_ms: Option<u64>,
+    /// The mark of this directory that the leader held when the control stream opened.
+    pub leaders_mark: u64,
+    /// The mark for heartbeats. It is 0 until `leaders_mark` has been checked, which it would overwrite.
+    pub mark_for_leader: u64,
 }
 
 impl Restart {
@@ -27,6 +31,8 @@ impl Restart {
             is_sole_user: is_new,
             catching_up: u32::from(had_data),
             away_ms: None,
+            leaders_mark: 0,
+            mark_for_leader: 0,
         }))
     }
 

@@ -511,6 +511,7 @@ impl link_server::Link for Service {
             cluster_id: Bytes::copy_from_slice(&CLUSTER.to_be_bytes()),
             incarnation,
             discard,
+            mark: 0,
         });
         send.send(out(welcome)).await.unwrap();
         let mut changed = leader.changed.subscribe();

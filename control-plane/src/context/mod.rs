@@ -6,6 +6,7 @@ pub(crate) mod clock;
 pub(crate) mod confirmer;
 pub(crate) mod counters;
 pub(crate) mod manifests;
+pub(crate) mod marks;
 mod migration;
 pub(crate) mod recovery;
 pub(crate) mod streams;
@@ -26,6 +27,7 @@ use self::{
     confirmer::Confirmer,
     counters::Counters,
     manifests::Manifests,
+    marks::Marks,
     recovery::Recoveries,
     streams::ControlStreams,
     view::TotalsCache,
@@ -48,6 +50,7 @@ pub(crate) struct Context {
     pub(crate) publisher: Publisher,
     pub(crate) streams: Arc<ControlStreams>,
     pub(crate) manifests: Manifests,
+    pub(crate) marks: Marks,
     pub(crate) totals: TotalsCache,
     pub(crate) recoveries: Recoveries,
     pub(crate) confirmer: Confirmer,

@@ -38,7 +38,7 @@ use crate::{
     config::{Config, ConfigError},
     context::{
         Context, clock::Clock, confirmer::Confirmer, counters::Counters, manifests::Manifests,
-        recovery::Recoveries, streams::ControlStreams, view::TotalsCache,
+        marks::Marks, recovery::Recoveries, streams::ControlStreams, view::TotalsCache,
     },
     leader::{confirm, reconcile},
     raft::{self, Dial, Node, NodeConfig, Storage, WallClock},
@@ -233,6 +233,7 @@ impl Server {
             totals: TotalsCache::default(),
             recoveries: Recoveries::default(),
             confirmer: Confirmer::default(),
+            marks: Marks::default(),
             counters: Counters::default(),
             gate,
             publisher,

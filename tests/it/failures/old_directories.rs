@@ -252,6 +252,54 @@ async fn a_node_restored_from_before_a_drain_rebuilds_its_missing_replicas() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
+async fn the_leader_reveals_a_restore_of_all_nodes_at_once() {
+    let mut ring = Ring::start().await;
+    let names = ["n1", "n2", "n3"];
+    for name in names {
+        ring.node(name).process.kill().await;
+    }
+    let backups = names.map(|name| ring.cluster.dir().join(format!("backup-{name}")));
+    for (name, backup) in names.iter().zip(&backups) {
+        copy_dir(&ring.node(name).data_dir, backup);
+        ring.node(name).process.start();
+    }
+    ring.reads("old").await;
+    ring.put("new").await;
+    // A mark takes two of these intervals to reach the leader.
+    let marks = ring.node("n3").data_dir.join("agent/marks");
+    for _ in 0..4 {
+        let before = std::fs::read(&marks).ok();
+        until_true(CHANGE_TIMEOUT, "a new mark", || {
+            std::fs::read(&marks).ok() != before
+        })
+        .await;
+    }
+    for name in names {
+        ring.node(name).process.kill().await;
+    }
+    for (name, backup) in names.iter().zip(&backups) {
+        let node = ring.node(name);
+        std::fs::remove_dir_all(&node.data_dir).expect("a directory");
+        copy_dir(backup, &node.data_dir);
+        node.process.start();
+    }
+    for name in names {
+        ring.logs(name, "the leader has seen a later state").await;
+    }
+    for name in names {
+        let args = ["node", "accept-old-data", RING, name];
+        until(CHANGE_TIMEOUT, "the old data to be accepted", || async {
+            let ran = ring.cluster.annulus(&args).await;
+            (ran.code == 0).then_some(()).ok_or(ran.stderr)
+        })
+        .await;
+    }
+    ring.reads("old").await;
+    ring.cluster.assert_no_panics();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn slots_with_two_of_three_replicas_restored_from_backups_stop_until_an_operator_accepts_them()
  {
     let mut ring = Ring::start().await;

@@ -99,7 +99,8 @@ impl ControlStream {
                         .filter(|now| sent_load.replace(now.clone()).as_ref() != Some(now));
                     let slot_load = slot_load::take_unsent(&shared.telemetry, &shared.guard.view());
                     let task_results = std::mem::take(&mut results);
-                    let heartbeat = v1::Renew { seq, tls, load, slot_load, task_results };
+                    let mark: u64 = shared.restart.get().mark_for_leader;
+                    let heartbeat = v1::Renew { seq, tls, load, slot_load, task_results, mark };
                     send(out, from_agent::Message::Renew(heartbeat)).await?;
                     if problem::current(&shared, &self.revocations) != self.problem
                         || shared.faults.failing() != self.failing

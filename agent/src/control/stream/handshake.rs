@@ -227,6 +227,7 @@ impl ControlStream {
             done.await.map_err(|_| StreamError::Stopping)??;
             return Ok(true);
         }
+        witness::leader::note_leaders_mark(&self.shared, welcome.mark);
         let incarnation = Incarnation(welcome.incarnation);
         let registers = known.incarnation != incarnation || known.cluster_id.is_none();
         let format = known.format.max(welcome.feature_level);

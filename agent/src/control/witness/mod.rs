@@ -31,6 +31,7 @@ use crate::{
 
 mod ask;
 mod cache;
+pub(crate) mod leader;
 mod old_store;
 mod rotation;
 mod verdict;
@@ -149,6 +150,7 @@ impl<'a> Round<'a> {
         let mut calls = FuturesUnordered::new();
         let mut next = Instant::now();
         while shared.guard.trust().round == self.number {
+            leader::exchange(shared, self.mark_to_send(marks)).await;
             let view = shared.guard.view();
             if Instant::now() >= next {
                 for peer in self.next_peers(&view) {
@@ -276,6 +278,9 @@ impl<'a> Round<'a> {
         let trust = self.shared.guard.trust();
         if !trust.unasked && trust.unproven.slots.is_empty() {
             return false;
+        }
+        if leader::unrecorded_proof(self.shared).is_some() {
+            return true;
         }
         let is_awaited = |peer: &Member| {
             let wait = match peer.availability {

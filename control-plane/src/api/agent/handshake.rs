@@ -121,7 +121,7 @@ pub(super) async fn run_stream(
             security::apply_revocations(context);
             let revocations_version = context.publisher.hub.revocations_version();
             let announced = with_revocations(context, &origin);
-            let welcome = welcome(announced, level, admitted);
+            let welcome = welcome(announced, level, admitted, context.marks.highest(&hello));
             if out.send(Ok(welcome)).await.is_err() || admitted.discard {
                 return End::Gone;
             }
@@ -336,13 +336,14 @@ async fn open_stream(context: &Arc<Context>, hello: &Hello) -> Result<(ControlSt
     }
 }
 
-fn welcome(origin: v1::Origin, level: FeatureLevel, admitted: Welcome) -> v1::ToAgent {
+fn welcome(origin: v1::Origin, level: FeatureLevel, admitted: Welcome, mark: u64) -> v1::ToAgent {
     let welcome = v1::Welcome {
         cluster_id: origin.cluster_id.clone().unwrap_or_default(),
         incarnation: admitted.incarnation.0,
         discard: admitted.discard,
         rebuild: admitted.rebuild,
         feature_level: level.0,
+        mark,
     };
     v1::ToAgent {
         message: Some(to_agent::Message::Welcome(welcome)),

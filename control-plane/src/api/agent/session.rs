@@ -250,6 +250,11 @@ impl Session {
                     return Some(End::Leader);
                 }
                 self.ack_pending = Some(renew.seq);
+                if renew.mark > 0 {
+                    let marks = &self.context.marks;
+                    self.context
+                        .read_state(|state| marks.record(state, &self.hello, renew.mark));
+                }
                 self.unsent_tasks
                     .extend(self.stream.exchange_tasks(renew.task_results));
                 // Readiness can change with time alone, which wakes no stream.

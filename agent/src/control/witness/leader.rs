@@ -1,0 +1,32 @@
+//! Exchanges marks with the leader, which outlives a restore of all the nodes at once.
+
+use std::sync::Arc;
+
+use super::verdict::{self, Evidence};
+use crate::context::Shared;
+
+/// Notes the mark that a new control stream's leader holds. That leader gets no mark until it is checked.
+pub(crate) fn note_leaders_mark(shared: &Shared, mark: u64) {
+    let mut restart = shared.restart.get();
+    (restart.leaders_mark, restart.mark_for_leader) = (mark, 0);
+}
+
+/// The leader's mark, if it proves a restore that is not yet recorded.
+pub(super) fn unrecorded_proof(shared: &Shared) -> Option<u64> {
+    let mark: u64 = shared.restart.get().leaders_mark;
+    (!shared.marks.get().accounts_for(mark)).then_some(mark)
+}
+
+/// Records a restore that the leader's mark proves. If there is none, heartbeats carry `own` from now on.
+pub(super) async fn exchange(shared: &Arc<Shared>, own: u64) {
+    let checked: u64 = shared.restart.get().leaders_mark;
+    if let Some(mark) = unrecorded_proof(shared) {
+        let reason: String = "the leader has seen a later state of it".to_owned();
+        verdict::record_as_old(shared, Evidence { mark, reason }).await;
+        return;
+    }
+    let mut restart = shared.restart.get();
+    if restart.leaders_mark == checked {
+        restart.mark_for_leader = own;
+    }
+}
