@@ -199,6 +199,26 @@ class Replicated(OwnedCase):
         wait_until("equal rows", lambda: "public.emails" not in self.health())
 
     @pytest.mark.long
+    def test_a_change_that_missed_a_subscriber_orphans_no_row_there(self) -> None:
+        self.join(self.subscriber)
+        self.subscriber.sql("ALTER SYSTEM SET wal_retrieve_retry_interval = 100")
+        self.subscriber.sql("SELECT pg_reload_conf()")
+        [(slot,), *_] = self.subscriber.sql("SELECT unnest(annulus.enter_all())")
+        post = f"INSERT INTO posts VALUES (1, {self.tenant_in(slot)}, 1)"
+        self.subscriber.sql(f"SELECT annulus.enter({slot}); {post}")
+        users = "TABLE users ORDER BY id"
+        delete = f"{EVERY_SHARD}; DELETE FROM users WHERE id = "
+        self.writer.sql(f"UPDATE users SET id = id; {delete} 2")
+        wait_until("the unused row", lambda: self.subscriber.sql(users) == [(1,)])
+
+        self.writer.sql(f"{delete} 1; INSERT INTO users VALUES (3), (4)")
+        self.expect(r"store_unverified.*public.(users|emails) has .* is behind")
+        self.assertEqual(self.subscriber.sql(users), [(1,)])
+        self.subscriber.sql(f"{delete} 1")
+        wait_until("the new users", lambda: self.subscriber.sql(users) == [(3,), (4,)])
+        self.assertEqual(self.subscriber.sql("TABLE posts"), [])
+
+    @pytest.mark.long
     def test_a_shard_takes_writes_once_it_no_longer_subscribes(self) -> None:
         self.subscriber.sql("DROP SUBSCRIPTION shared_db2")
         self.subscriber.sql("INSERT INTO users VALUES (7)", user=APP)

@@ -14,8 +14,38 @@ DECLARE
         OR current_setting('annulus.visiting', true) = 'on' AND (TG_OP = 'DELETE' OR pg_trigger_depth() > 1));
     comparison text;
     changes_key boolean := true;
+    link record;
+    is_in_use boolean;
 BEGIN
-    IF is_replicating OR runs_everywhere THEN
+    IF is_replicating AND TG_OP IN ('UPDATE', 'DELETE') THEN
+        -- A replicated change fires no foreign key. One that this shard has made itself finds no row, and never gets here.
+        FOR link IN
+            SELECT conrelid::regclass AS child,
+                   string_agg(format('($1).%I OPERATOR(%s.%s) c.%I', p.attname, oprnamespace::regnamespace, oprname, c.attname), ' AND ') AS matches,
+                   string_agg(CASE p.attgenerated WHEN ''
+                       THEN format('ROW(($1).%1$I)::text <> ROW(($2).%1$I)::text', p.attname) ELSE 'false' END, ' OR ') AS changes
+            FROM pg_constraint k, unnest(conkey, confkey, conpfeqop) u(child, parent, operator), pg_attribute c, pg_attribute p, pg_operator o
+            WHERE k.oid IN (SELECT tgconstraint FROM pg_trigger WHERE tgrelid = TG_RELID) AND confrelid = TG_RELID
+              AND (c.attrelid, c.attnum, p.attrelid, p.attnum, o.oid) = (conrelid, u.child, confrelid, u.parent, u.operator)
+              AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE conrelid IN (srrelid, pg_partition_root(srrelid)))
+            GROUP BY k.oid, conrelid
+        LOOP
+            IF TG_OP = 'UPDATE' THEN
+                EXECUTE 'SELECT ' || link.changes INTO changes_key USING OLD, NEW;
+                CONTINUE WHEN NOT changes_key;
+            END IF;
+            -- No visit reaches a shard without slots.
+            PERFORM set_config('annulus.entered', ',' || string_agg(slot::text, ',') || ',', true)
+            FROM annulus.slots WHERE state IN ('serving', 'fenced') HAVING count(*) > 0;
+            EXIT WHEN NOT FOUND;
+            EXECUTE format('SELECT EXISTS (SELECT FROM %s c WHERE %s)', link.child, link.matches) INTO is_in_use USING OLD;
+            IF is_in_use THEN
+                RAISE foreign_key_violation USING
+                    MESSAGE = format('the writer has deleted a row of the shared table %s or changed its key, but rows of %s here point to it', root, link.child),
+                    HINT = 'Run the same statement on this shard, after SELECT annulus.enter_all() and SET LOCAL annulus.every_shard = on. Replication then continues.';
+            END IF;
+        END LOOP;
+    ELSIF is_replicating OR runs_everywhere THEN
         NULL;
     ELSIF EXISTS (SELECT FROM pg_subscription_rel WHERE root = coalesce(pg_partition_root(srrelid), srrelid::regclass)) THEN
         RAISE insufficient_privilege USING
