@@ -18,11 +18,12 @@ OPT_IN = "--insecure-secrets"
 # The client's threads would outlive the test's network, so the adapters run in a process.
 PSYCOPG = """
 import asyncio, sys
+from contextlib import nullcontext
 from annulus import Client
 from annulus.psycopg import AsyncShards, Shards
 
 endpoints, conninfo, opt_in = sys.argv[1:]
-with Client(endpoints, "shards") as ring:
+with Client(endpoints, "shards") if endpoints else nullcontext() as ring:
     options = {"insecure_secrets": bool(opt_in)}
     for call in (
         lambda: Shards(ring, conninfo, **options).execute(1, "SELECT"),
@@ -155,6 +156,9 @@ class AdapterPasswords(TwoHostsCase):
         move = f"db1 {self.own.address} --from {self.other.address} --stopped test"
         self.annulus(f"node address {RING} {move}")
         self.try_adapters(self.own)
+        self.endpoints = ""
+        self.try_adapters(self.other, is_refused=True)
+        self.try_adapters(self.other, opt_in=True)
 
     def try_adapters(
         self,
@@ -163,7 +167,9 @@ class AdapterPasswords(TwoHostsCase):
         opt_in: bool = False,
         is_refused: bool = False,
     ) -> None:
-        url = f"postgres://app@{self.own.address}/app{query}"
+        # With a ring, its address replaces the URL's.
+        named = self.own if self.endpoints else server
+        url = f"postgres://app@{named.address}/app{query}"
         script = [sys.executable, "-c", PSYCOPG, self.endpoints, url]
         output = self.execute([*script, "yes" if opt_in else ""])
         self.assertEqual(output.count("insecure_secrets=True"), 2 * is_refused, output)

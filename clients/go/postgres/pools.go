@@ -98,7 +98,7 @@ func (p *pools) create(at server) (created *pool, err error) {
 	}
 	config.ConnConfig.ConnectTimeout = cmp.Or(config.ConnConfig.ConnectTimeout, silenceLimit)
 	config.PingTimeout = cmp.Or(config.PingTimeout, silenceLimit)
-	if p.ring != nil && !p.config.InsecureSecrets {
+	if !p.config.InsecureSecrets {
 		protectPassword(config, created.name)
 	}
 	if p.config.Configure != nil {

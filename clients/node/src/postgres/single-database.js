@@ -6,6 +6,7 @@ import { Deadline } from '../deadline.js';
 import { CallError, MovedError } from '../router.js';
 import { ShardError, closedError } from './errors.js';
 import { checkVisit, enterSlots, enterTenant, hasGuard } from './guard.js';
+import { protectPassword } from './passwords.js';
 import { Pool } from './pool.js';
 
 /**
@@ -22,8 +23,9 @@ export class SingleDatabase {
   #closing;
 
   /** @param {Required<ShardsOptions>} options */
-  constructor({ pool, openTimeoutMs }) {
-    this.#pool = new Pool(pool, 'the database');
+  constructor({ pool, openTimeoutMs, insecureSecrets }) {
+    const name = 'the database';
+    this.#pool = new Pool(insecureSecrets ? pool : protectPassword(pool, name), name);
     this.#timeoutMs = openTimeoutMs;
   }
 

@@ -9,13 +9,12 @@ from typing import Any
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS, OperationalError
+from django.db import DEFAULT_DB_ALIAS
 from django.utils.module_loading import import_string
 
 from ..client import Client
-from ..psycopg.connecting import Address, Login
-from ..psycopg.entries import ShardingError
-from ..psycopg.passwords import exposure, is_unprotected, other_host
+from ..psycopg.connecting import Address, Login, require_own_host
+from ..psycopg.passwords import is_unprotected
 from ..psycopg.routing import Routing
 from .tables import Tables
 
@@ -127,16 +126,8 @@ class Config:
 
     def check_password_route(self, arguments: Mapping[str, Any]) -> None:
         """Applies the shards' rule to a login at the configured host, given libpq's arguments."""
-        if self.insecure_secrets or not is_unprotected(arguments):
-            return
-        try:
-            host = other_host(arguments)
-        except OSError as error:
-            raise OperationalError(
-                f"cannot resolve the database's host: {error}"
-            ) from error
-        if host:
-            raise ShardingError(exposure(host, _OPT_IN))
+        if is_unprotected(arguments) and not self.insecure_secrets:
+            require_own_host(arguments, _OPT_IN)
 
     def close(self) -> None:
         """Stops the client."""

@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Awaitable, Callable
-from typing import NamedTuple, TypeVar
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, NamedTuple, TypeVar
 
 import psycopg
 from psycopg.conninfo import make_conninfo
 
 from ..router import Unavailable
 from .entries import ShardingError
-from .passwords import exposure, is_own_host
+from .passwords import exposure, is_own_host, other_host
 
 T = TypeVar("T")
 
@@ -52,6 +52,16 @@ class Address(NamedTuple):
             "", hostaddr=found, port=self.port, connect_timeout=2, **nobody, **plain
         )
         return psycopg.pq.PGconn.ping(target.encode()) == psycopg.pq.Ping.OK
+
+
+def require_own_host(arguments: Mapping[str, Any], opt_in: str) -> None:
+    """Refuses libpq's arguments unless they name this host. The error names ``opt_in``."""
+    try:
+        host = other_host(arguments)
+    except OSError as error:
+        raise psycopg.OperationalError(f"cannot resolve the host: {error}") from error
+    if host:
+        raise ShardingError(exposure(host, opt_in))
 
 
 class Login:

@@ -18,7 +18,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from ..snapshot import Member
 from ..table import Table
-from .connecting import CONNECT_SECONDS, Login
+from .connecting import CONNECT_SECONDS, Login, require_own_host
 from .entries import ShardingError
 from .passwords import is_unprotected
 from .routing import Routing
@@ -120,6 +120,8 @@ class Pools(Generic[C, S]):
                 is_exposed = is_unprotected(arguments) and not self._insecure_secrets
                 opt_in = "insecure_secrets=True" if is_exposed else None
                 login = Login(address, opt_in) if address else None
+                if opt_in and not address:
+                    require_own_host(arguments, opt_in)
                 self._pools[key] = Pool(login, arguments, self._permits())
                 self._pruned_at = None
             return self._pools[key]
