@@ -431,7 +431,7 @@ class AsBefore(PostgresCase):
         self.grant()
 
         self.said = self.postgres("install", first, second)
-        self.assertNotRegex(self.said, "public.(users|plans|tags)")
+        self.assertNotRegex(self.said, "note: .*public.(users|plans|tags)")
         self.compare("installed", Site(first, [first]))
         self.said += self.postgres("enforce", first, second)
         self.compare("enforced", Site(first, [first]))

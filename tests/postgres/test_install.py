@@ -98,7 +98,7 @@ class InstallTest(PostgresCase):
             shard.sql(misplaced)
         self.write_tables(["notes"], '[[reference]]\nname = "more"')
         self.install()
-        shard.sql(misplaced)
+        shard.sql(f"SET annulus.every_shard = on; {misplaced}")
 
     def test_a_schema_dump_makes_a_new_shard_and_a_full_dump_a_replacement(
         self,

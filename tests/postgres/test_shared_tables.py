@@ -127,6 +127,9 @@ class Unreplicated(PostgresCase):
                     shard.sql(statement)
             shard.sql(f"{EVERY_SHARD}; INSERT INTO rates VALUES (7)")
             shard.sql("INSERT INTO schema_migrations DEFAULT VALUES")
+        self.write_tables(["posts"], shared.replace("reference", "local"))
+        self.install()
+        target.sql("TRUNCATE rates; INSERT INTO rates VALUES (8)")
 
 
 class Replicated(OwnedCase):

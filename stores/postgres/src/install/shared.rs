@@ -9,6 +9,7 @@ use super::{
 use crate::{Connection, Error, TablesFile, adopt::LEDGERS, catalog, quote::literal};
 
 const SHARED_GUARDS: &str = include_str!("../../sql/catalog/shared_guards.sql");
+const STALE_GUARDS: &str = include_str!("../../sql/catalog/stale_shared_guards.sql");
 
 #[derive(Deserialize)]
 struct SharedTable {
@@ -73,6 +74,11 @@ pub(crate) async fn check_shared_tables(db: &Connection, config: &TablesFile) ->
 /// Bulk loaders turn ordinary triggers off, so these fire always.
 pub(super) async fn plan(db: &Connection, config: &TablesFile) -> Result<Vec<Step>, Error> {
     let mut steps = Vec::new();
+    for row in catalog::query(db, config, STALE_GUARDS).await? {
+        let name: &str = row.get(0);
+        let message = format!("removing the triggers of {name}, which is no longer shared");
+        steps.push(Step::alter(message, name, row.get(1)));
+    }
     for table in unguarded(db, config).await? {
         let name = &table.name;
         if !table.is_owned {
