@@ -31,7 +31,7 @@ pub struct RecoverArgs {
     /// Proceed without these members, confirming that they are stopped
     #[arg(long, requires = "ending", value_name = "NODE,..", value_delimiter = ',', value_parser = trimmed::<NodeId>)]
     pub absent: Vec<NodeId>,
-    /// Adopt even if that empties the ring's Redis servers
+    /// Adopt even if that empties the ring's Redis servers or embedded caches
     #[arg(long, requires = "adopt")]
     pub accept: bool,
     #[command(flatten)]

@@ -107,7 +107,10 @@ pub(super) async fn status(
         differences: assessment.differences(),
         survey: None,
         entries: assessment.entries.as_ref().map(ToString::to_string),
-        purges: matches!(assessment.entries, Some(Entries::Purged(_))),
+        purges: matches!(
+            assessment.entries,
+            Some(Entries::Purged(_) | Entries::PurgedIfEmbedded(_))
+        ),
     })
 }
 
