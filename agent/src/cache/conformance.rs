@@ -35,7 +35,7 @@ pub trait Subject {
 
 /// Runs every check. `open` must return a new, empty store each time.
 pub fn run<S: Subject>(open: impl Fn() -> S) -> Report {
-    let checks: [(_, _, Check<S>); 6] = [
+    let checks: [(_, _, Check<S>); 7] = [
         (
             "scan",
             "scan returns every key of its slot and no other",
@@ -65,6 +65,11 @@ pub fn run<S: Subject>(open: impl Fn() -> S) -> Report {
             "release",
             "releasing a slot deletes its entries and no others",
             Move::release,
+        ),
+        (
+            "doubling",
+            "entries outlive a doubling of the slots",
+            Move::doubling,
         ),
     ];
     let mut report = Report::default();
@@ -212,6 +217,23 @@ impl<S: Subject> Move<S> {
         expect(&self.source, &self.moving, |_| None)?;
         expect(&self.source, &self.staying, |key| Some(key))
     }
+
+    fn doubling(&self) -> Outcome {
+        self.bootstrap()?;
+        let (store, bits) = (self.source.store(), SLOT_BITS + 1);
+        let doubled = NodeView {
+            converted: Epoch(2),
+            ..view_with_slots(bits, SOURCE, 2, None)
+        };
+        store.begin_epoch(&doubled)?;
+        let numbering = doubled.clone();
+        let slot_of = move |key: &[u8]| numbering.slot(key).unwrap_or(MOVING);
+        store.split(bits, Arc::new(slot_of))?;
+        store.open_live(&(0..1 << bits).map(Slot).collect::<Vec<_>>())?;
+        let guard = super::CacheStore::catalog(store).guard();
+        store.commit_epoch(&guard.expect("set at the bootstrap").adopt(doubled))?;
+        expect(&self.source, &self.staying, |key| Some(key))
+    }
 }
 
 fn expect(subject: &impl Subject, keys: &[String], value: fn(&str) -> Option<&str>) -> Outcome {
@@ -229,6 +251,10 @@ fn expect(subject: &impl Subject, keys: &[String], value: fn(&str) -> Option<&st
 
 /// The view of node `own` in which the move is at `step`, or is not running.
 fn view(own: Handle, epoch: u64, step: Option<Step>) -> NodeView {
+    view_with_slots(SLOT_BITS, own, epoch, step)
+}
+
+fn view_with_slots(bits: u8, own: Handle, epoch: u64, step: Option<Step>) -> NodeView {
     let members = [(SOURCE, "source"), (TARGET, "target")].map(|(handle, name)| Member {
         node_id: name.parse().expect("a valid name"),
         incarnation: Incarnation(1),
@@ -241,7 +267,7 @@ fn view(own: Handle, epoch: u64, step: Option<Step>) -> NodeView {
     });
     let node = members[usize::from(own.0)].node_id.clone();
     let unknown = NodeView::unknown("cache".parse().expect("a valid name"), node);
-    let mut slots = SlotTable::empty(SLOT_BITS, 1);
+    let mut slots = SlotTable::empty(bits, 1);
     slots.slots().for_each(|slot| slots.set(slot, &[SOURCE]));
     let change = SlotChange {
         slot: MOVING,
@@ -273,8 +299,8 @@ fn view(own: Handle, epoch: u64, step: Option<Step>) -> NodeView {
     let lookup = Lookup::compile(snapshot.into()).expect("a valid snapshot");
     NodeView {
         lookup: Some(Arc::new(lookup)),
-        reigns: [Epoch(1); 1 << SLOT_BITS].into(),
-        last_changes: [Epoch(epoch); 1 << SLOT_BITS].into(),
+        reigns: vec![Epoch(1); 1 << bits].into(),
+        last_changes: vec![Epoch(epoch); 1 << bits].into(),
         own: Some(own),
         ..unknown
     }

@@ -31,6 +31,9 @@ pub type Entries = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StoreError>> +
 /// Send each write to [`NodeView::available_write_set`]. That leaves out the nodes that are marked down, so
 /// the agent of such a node [purges](Self::purge) the slots that may have missed writes.
 ///
+/// Entries must outlive a doubling of the slots. A store that files them by slot number must renumber them in
+/// [`Self::begin_epoch`], when [`NodeView::converted`] changes.
+///
 /// Calls may block, run concurrently and be repeated. After an error, the agent retries.
 pub trait CacheStore: Send + Sync + 'static {
     /// Whether the store fills incoming slots through [`Self::warm_up`]. It then tracks their

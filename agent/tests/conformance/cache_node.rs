@@ -27,6 +27,7 @@ enum Bug {
     ResetsNothing,
     PurgesNothing,
     PurgesEverything,
+    ForgetsAtADoubling,
 }
 
 /// The example's cache, with at most one deliberate bug.
@@ -61,6 +62,13 @@ impl CacheStore for Cache {
             Some(Bug::PurgesNothing) => {}
             Some(Bug::PurgesEverything) => self.0.entries().clear(),
             _ => self.0.purge(view, slots)?,
+        }
+        Ok(())
+    }
+
+    fn begin_epoch(&self, view: &NodeView) -> Result<(), StoreError> {
+        if self.1 == Some(Bug::ForgetsAtADoubling) && view.converted.0 > 0 {
+            self.0.entries().clear();
         }
         Ok(())
     }
@@ -106,6 +114,7 @@ fn each_broken_cache_fails_the_checks_for_its_bug() {
         (Bug::ResetsNothing, "leftovers"),
         (Bug::PurgesNothing, "abort release"),
         (Bug::PurgesEverything, "release"),
+        (Bug::ForgetsAtADoubling, "doubling"),
     ] {
         let report = conformance::run(|| Cache(MemoryCache::default(), Some(bug)));
         let failed = Vec::from_iter(report.failed.iter().map(|failure| failure.check));
