@@ -58,8 +58,11 @@ impl Agent {
     ///
     /// # Errors
     /// [`AgentError`] if the configuration is invalid, or the directory is in use, damaged or another
-    /// node's.
+    /// node's. An endpoint whose IP address is not loopback needs TLS or [`AgentConfig::insecure`].
     pub fn start(config: AgentConfig, store: Arc<dyn RangeStore>) -> Result<Self, AgentError> {
+        if let Ok(address) = config.endpoint.as_str().parse() {
+            config.check_listener(address)?;
+        }
         Self::start_with_gate(config, store, Gate::default())
     }
 
@@ -102,6 +105,11 @@ impl Agent {
         tasks.spawn("outage", outage::run(shared.clone(), inbox));
         tasks.spawn("repair", transfer::maintain_replicas(shared.clone()));
         tasks.spawn("witness", witness::run(shared.clone()));
+        tasks.spawn_fallible("cache witness", witness::watch_cache(shared.clone()));
+        tasks.spawn(
+            "comparison after an upgrade",
+            transfer::compare_once(shared.clone()),
+        );
         tasks.spawn("catch-up after a start", transfer::resume(shared.clone()));
         tasks.spawn("cache takeover", transfer::inherit(shared.clone()));
         tasks.spawn("healing", transfer::heal(shared.clone()));
@@ -139,6 +147,7 @@ impl Agent {
     }
 
     /// The gRPC service that peers copy from. Add it to the server at [`AgentConfig::endpoint`].
+    /// Off loopback, it refuses callers that the gate has not authenticated, unless [`AgentConfig::insecure`] is set.
     #[must_use]
     pub fn peer_service(&self) -> PeerServer {
         PeerServer::new(self.shared.clone())
@@ -175,7 +184,7 @@ impl Agent {
         self.shared.status.subscribe()
     }
 
-    /// Resolves with the reason when a background task has died. The agent cannot recover, so the
+    /// Resolves with the reason when a background task has died or failed. The agent cannot recover, so the
     /// process should exit. Never resolves after a clean shutdown.
     pub fn failed(&self) -> impl Future<Output = String> + Send + use<> {
         self.tasks.failed()

@@ -25,7 +25,7 @@ use tracing::{error, info, warn};
 
 use super::Shared;
 use crate::{
-    guard::NodeView,
+    guard::{NodeView, trust::acknowledges_alone},
     identity::integrity::{DamageRecord, LatestDamage, now_seconds},
     store::{Copy, StoreError},
     types::{slot_set::SlotSet, sync::lock},
@@ -180,6 +180,23 @@ impl Shared {
                 record.lost.insert((view.converted, slot));
             }
             self.add_old(view, [slot]);
+        }
+        self.marks.get().damage = record;
+    }
+
+    /// Stops the slots that an earlier release kept serving although it had found them damaged.
+    pub(crate) fn stop_earlier_damage(&self, view: &NodeView) {
+        let _findings = lock(&self.damage.findings);
+        let mut record = self.marks.get().damage.clone();
+        if record.take_unstopped() && self.guard.trust().is_durable {
+            self.renumber_damage(view, &mut record);
+            let damaged = record.unrepaired.slots.iter().copied();
+            let stopped: Vec<Slot> = damaged
+                .filter(|slot| acknowledges_alone(view, *slot))
+                .collect();
+            if !stopped.is_empty() {
+                self.add_old(view, stopped);
+            }
         }
         self.marks.get().damage = record;
     }

@@ -1,4 +1,4 @@
-//! Runs the agent's background tasks and records the first one that panics.
+//! Runs the agent's background tasks and records the first one that panics or fails.
 
 use std::panic::AssertUnwindSafe;
 
@@ -19,6 +19,21 @@ impl Tasks {
         task: impl Future<Output = ()> + Send + 'static,
     ) {
         self.spawn_boxed(name, task.boxed());
+    }
+
+    /// As [`Self::spawn`], for a task that fails the agent by returning a reason.
+    pub(crate) fn spawn_fallible(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = Option<String>> + Send + 'static,
+    ) {
+        let failure = self.failure.clone();
+        self.spawn(name, async move {
+            if let Some(reason) = task.await {
+                tracing::error!("{reason}");
+                failure.send_modify(|first| _ = first.get_or_insert(reason));
+            }
+        });
     }
 
     /// Not generic, so that tokio's task machinery is compiled once instead of once per task.

@@ -37,6 +37,15 @@ pub(crate) struct DamageRecord {
     pub cause: Option<String>,
     /// Whether replicas were in use before a peer showed that the directory is old.
     pub was_used_while_old: bool,
+    /// Whether damage that no replica can repair stops its slot. Releases before 0.7.0 kept serving it.
+    pub stops_slots: bool,
+}
+
+impl DamageRecord {
+    /// Whether an earlier release has left damaged replicas in use. Returns true only once.
+    pub(crate) fn take_unstopped(&mut self) -> bool {
+        !std::mem::replace(&mut self.stops_slots, true) && !self.unrepaired.slots.is_empty()
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,6 +90,16 @@ impl Pass {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn damage_that_an_earlier_release_found_stops_its_slot_once() {
+        let released = r#"{"unrepaired":{"converted":0,"slots":[3]},"slot_count":8}"#;
+        let mut record: DamageRecord = serde_json::from_str(released).unwrap();
+        assert!(record.take_unstopped(), "NO-LOST-WRITE");
+        let saved = serde_json::to_string(&record).unwrap();
+        let mut record: DamageRecord = serde_json::from_str(&saved).unwrap();
+        assert!(!record.take_unstopped());
+    }
 
     #[test]
     fn a_pass_continues_at_the_same_keys_after_a_doubling() {

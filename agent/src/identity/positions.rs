@@ -26,14 +26,22 @@ pub(crate) struct StorePositions {
 }
 
 impl StorePositions {
-    /// Records what has changed between two readings of the store.
-    pub(crate) fn update(&mut self, before: &Watermarks, now: &Watermarks) {
+    /// Records what has changed between two readings of the store. A replica that `awaits_repair` keeps the position
+    /// that it has lost, because its repair may end in a term without writes, which leaves nothing newer to record.
+    pub(crate) fn update(
+        &mut self,
+        before: &Watermarks,
+        now: &Watermarks,
+        awaits_repair: impl Fn(Slot) -> bool,
+    ) {
         // The start of a term need not be durable until its first write is.
         let written = (now.iter().map(|(slot, at)| (*slot, *at))).filter(|(_, at)| at.seq > 0);
         let advanced =
             (written.clone()).filter(|(slot, at)| before.get(slot).is_some_and(|was| was < at));
         let mut kept = std::mem::take(&mut self.recent);
-        kept.retain(|(slot, at)| now.get(slot).is_some_and(|held| held >= at));
+        kept.retain(|(slot, at)| {
+            now.get(slot).is_some_and(|held| held >= at) || awaits_repair(*slot)
+        });
         for (slot, at) in advanced.chain(kept).chain(written) {
             if self.recent.len() == MAX_POSITIONS {
                 break;
@@ -50,15 +58,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_latest_write_stays_recorded_through_a_restart_and_a_new_term() {
+    fn the_latest_write_stays_recorded_through_a_restart_a_repair_and_a_new_term() {
         let all = |at: Position| Watermarks::from_iter((0..100).map(|slot| (Slot(slot), at)));
         let before = all(Position::new(Epoch(1), 1));
         let (mut now, latest) = (before.clone(), Position::new(Epoch(1), 2));
         now.insert(Slot(70), latest);
         let mut positions = StorePositions::default();
-        positions.update(&before, &now);
-        positions.update(&Watermarks::new(), &now);
-        positions.update(&now, &all(Position::new(Epoch(2), 0)));
+        positions.update(&before, &now, |_| false);
+        positions.update(&Watermarks::new(), &now, |_| false);
+        positions.update(&now, &Watermarks::new(), |_| true);
+        positions.update(&now, &all(Position::new(Epoch(2), 0)), |_| false);
         assert_eq!(positions.recent[0], (Slot(70), latest));
         assert_eq!(positions.recent.len(), MAX_POSITIONS);
     }

@@ -23,6 +23,7 @@ use annulus_client::{
 };
 use annulus_proto::{MAX_MESSAGE_BYTES, v1::peer_client::PeerClient};
 use annulus_ring::{Endpoint, NodeId, Slot};
+use annulus_security::Caller;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
 use tonic::{
@@ -31,6 +32,7 @@ use tonic::{
     metadata::AsciiMetadataValue,
     server::NamedService,
     service::{Interceptor, interceptor::InterceptedService},
+    transport::server::TcpConnectInfo,
 };
 use tower::{Service, ServiceExt};
 use tracing::{info, warn};
@@ -42,6 +44,7 @@ use crate::{
         PeerService,
         fetch::{FetchError, Source},
     },
+    types::config::{ConfigError, check_listener},
 };
 
 /// The header that names the final receiver of a proxied request.
@@ -91,6 +94,10 @@ impl Service<Request<Body>> for PeerServer {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Err(error) = check_caller(&self.shared, &request) {
+            let refusal = Status::permission_denied(error.to_string());
+            return Box::pin(std::future::ready(Ok(refusal.into_http())));
+        }
         // Remove the header, so that a request is forwarded at most once.
         let Some(receiver) = request.headers_mut().remove(FOR) else {
             let view = self.shared.guard.view();
@@ -104,6 +111,20 @@ impl Service<Request<Body>> for PeerServer {
             let passed = pass_on(&shared, &receiver, request).await;
             Ok(passed.unwrap_or_else(Status::into_http))
         })
+    }
+}
+
+/// A program's own server may listen anywhere, so only its connections show whether the port is open.
+fn check_caller(shared: &Shared, request: &Request<Body>) -> Result<(), ConfigError> {
+    let connection = request.extensions().get::<TcpConnectInfo>();
+    let is_anonymous = || {
+        Caller::from_extensions(request.extensions())
+            .identity()
+            .is_none()
+    };
+    match connection.and_then(TcpConnectInfo::local_addr) {
+        Some(address) if is_anonymous() => check_listener(address, None, shared.config.insecure),
+        _ => Ok(()),
     }
 }
 

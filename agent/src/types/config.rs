@@ -46,7 +46,7 @@ pub struct AgentConfig {
     pub tend: Duration,
     /// Connection settings, including TLS.
     pub dial: Dial,
-    /// Lets a [`crate::NodeServer`] accept plaintext on an address other than loopback. Anyone who can
+    /// Lets the node accept plaintext on an address other than loopback. Anyone who can
     /// reach the port can then read and change the node's data. Default: off.
     pub insecure: bool,
 }

@@ -135,6 +135,22 @@ async fn a_failover_keeps_acknowledged_writes_and_discards_divergent_records() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_a_quorum_of_three_a_copy_learns_which_records_are_unacknowledged() {
+    let ring = Ring::of_three().await;
+    let acknowledged = ring.nodes.write("a", SLOT, "k", Some("1")).await.ok();
+    let owner = &ring.node("a").store;
+    *owner.acknowledged.lock().unwrap() = acknowledged;
+    owner.assign(SLOT, "doubtful".into(), Some("1".into()));
+    ring.leader.publish(|script| script.quorum = 3);
+    ring.advance_to(1, "g", Step::Copying).await;
+    let learned = ring.node("g").store.copied_acknowledged.lock().unwrap()[&SLOT];
+    assert!(
+        learned.is_some() && learned == acknowledged,
+        "NO-LOST-WRITE"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watermark_never_covers_a_discarded_record() {
     let ring = three().await;
     let owner = ring.node("a");

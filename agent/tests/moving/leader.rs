@@ -52,6 +52,8 @@ pub struct Script {
     pub previous: Checksum,
     pub members: Vec<&'static str>,
     pub replicas: u8,
+    /// The write quorum, if there are that many replicas.
+    pub quorum: u8,
     pub lists: Vec<Vec<&'static str>>,
     pub reigns: Vec<u64>,
     pub last_changes: Vec<u64>,
@@ -131,6 +133,7 @@ impl Leader {
             previous: Checksum::default(),
             members: Vec::new(),
             replicas: 2,
+            quorum: 2,
             lists: vec![Vec::new(); 2],
             reigns: vec![0; 2],
             last_changes: vec![0; 2],
@@ -283,7 +286,7 @@ impl Leader {
                 seed: 0,
                 replication: Replication {
                     rf: script.replicas,
-                    w: script.replicas.min(2),
+                    w: script.replicas.min(script.quorum),
                     r: (script.replicas - 1).max(1),
                 },
                 slots,

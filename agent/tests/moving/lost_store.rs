@@ -9,6 +9,8 @@ use crate::{
     OTHER, SLOT,
     node::{Closed, Node, live},
     ring::{Ring, eventually, stamp},
+    scrub::reports,
+    single_replica::marks_contain,
 };
 
 async fn filled() -> Ring {
@@ -141,4 +143,24 @@ async fn a_node_that_is_rebuilt_does_not_trust_what_its_store_holds() {
     ring.leader.script().rebuilds = false;
     is_refilled(ring.node("a"), OTHER).await;
     assert!(!ring.node("a").guard.is_trusted(SLOT));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_files_that_are_put_back_after_a_failover_are_recognized() {
+    let mut ring = filled().await;
+    let old = ring.node("a").store.image();
+    let latest = ring.nodes.write("a", SLOT, "k", Some("y")).await.unwrap();
+    let entry = serde_json::to_string(&(SLOT, latest)).unwrap();
+    eventually("the position", || marks_contain(ring.node("a"), &entry)).await;
+    lose_store(&mut ring, "a").await;
+    is_refilled(ring.node("a"), OTHER).await;
+    ring.fail_over(1, "b", "c").await;
+    is_refilled(ring.node("a"), SLOT).await;
+
+    let mut closed = close(&mut ring, "a").await;
+    // Keep the replica from being repaired.
+    old.break_slot(Some(SLOT));
+    closed.store = Arc::new(old);
+    start(&mut ring, closed).await;
+    reports(&ring, "a", "restored from an older copy").await;
 }

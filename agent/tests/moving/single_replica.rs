@@ -13,13 +13,13 @@ use crate::{
     scrub::{lose_a_record, reports, touch},
 };
 
-fn marks_contain(node: &Node, text: &str) -> bool {
+pub fn marks_contain(node: &Node, text: &str) -> bool {
     let marks = std::fs::read(node.dir.path().join("marks")).unwrap_or_default();
     String::from_utf8_lossy(&marks).contains(text)
 }
 
 /// Node a holds every slot, and member b none.
-async fn filled() -> Ring {
+pub async fn filled() -> Ring {
     let ring = Ring::bootstrapped_with(&["a", "b"], &["a"], 2, None).await;
     let epoch = ring
         .leader

@@ -11,7 +11,7 @@ use std::{
 use annulus_agent::{
     Copy, Cut, DigestAt, Health, Holding, NodeView, RangeStore, Record, Records, SlotOf,
     StoreError, Stray, Versions, WarmUp, Watermark, digest,
-    store::{CopyCursor, Page},
+    store::{CopyCursor, Finish, Finished, Page},
 };
 use annulus_ring::{Epoch, Position, SessionId, Slot};
 use bytes::Bytes;
@@ -138,6 +138,12 @@ pub struct MemoryStore {
     pub forgets_cuts: AtomicBool,
     /// A callback to run during the next digest.
     meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+    /// If set, the agent repairs the store on a cache ring.
+    pub repairs_cache: AtomicBool,
+    /// What the store reports as its acknowledged position.
+    pub acknowledged: Mutex<Option<Position>>,
+    /// The owner's acknowledged position at the end of each completed copy.
+    pub copied_acknowledged: Mutex<BTreeMap<Slot, Option<Position>>>,
     /// If set, the next count of foreign keys fails.
     pub fails_count: AtomicBool,
     /// The calls that measured the load, in order.
@@ -311,6 +317,22 @@ impl RangeStore for MemoryStore {
     fn usage(&self) -> Option<annulus_agent::Usage> {
         self.measurements.lock().unwrap().push("usage");
         None
+    }
+
+    fn can_repair_cache(&self) -> bool {
+        self.repairs_cache.load(Ordering::SeqCst)
+    }
+
+    fn clear_live(&self, slot: Slot) -> Result<(), StoreError> {
+        let mut areas = self.areas();
+        areas
+            .entry((slot, Copy::Live))
+            .and_modify(|area| *area = Area::default());
+        Ok(())
+    }
+
+    fn acknowledged(&self, _: Slot) -> Option<Position> {
+        *self.acknowledged.lock().unwrap()
     }
 
     fn foreign_keys(&self) -> Result<u64, StoreError> {
@@ -505,6 +527,27 @@ impl RangeStore for MemoryStore {
             area.advance(through);
             Ok(())
         })
+    }
+
+    fn finish(&self, finish: Finish, done: Finished) {
+        let (slot, copy, through) = (finish.slot, finish.copy, finish.through);
+        let stored = match copy {
+            Copy::Staging(session) if finish.completes => {
+                let mut acknowledged = self.copied_acknowledged.lock().unwrap();
+                acknowledged.insert(slot, finish.acknowledged);
+                drop(acknowledged);
+                let merged = match finish.records.is_empty() {
+                    true => Ok(()),
+                    false => self.merge(slot, copy, finish.records, None),
+                };
+                merged.and_then(|()| self.mark_complete(slot, session, through))
+            }
+            _ => self.merge(slot, copy, finish.records, Some(through)),
+        };
+        done(stored.and_then(|()| match finish.collected {
+            Some(floor) => self.collect(copy, &[(slot, floor)]),
+            None => Ok(()),
+        }));
     }
 
     fn mark_complete(

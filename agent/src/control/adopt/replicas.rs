@@ -34,6 +34,7 @@ impl Adopter {
             }
         }
         self.shared.marks.get().store.is_checked = true;
+        self.shared.stop_earlier_damage(&next);
         let acked = self.acked();
         let mut plan = view.slot_facts().before(own, &held, ever_held, acked);
         // The store may have lost its files, or be a backup from before the transition that gave it a slot.

@@ -1,23 +1,56 @@
-//! Reports a cache's directory that may hold old values: a restored one, or one from a release without repairs.
+//! Finds a cache's directory that may hold old values: a restored one, or one from a release without repairs.
 //!
-//! A cache serves without waiting for its peers' marks. Its owners merge every replica that answers, so old values
-//! surface only if the newer replicas were away.
+//! A starting node asks its peers for their marks, but waits only briefly. It can empty its store only before it
+//! serves, so it fails if a peer reveals a restore later.
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use annulus_ring::Member;
+use annulus_ring::{Availability, Member};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
-use tracing::{debug, warn};
+use tracing::debug;
 
-use super::{CALL_TIMEOUT, MARK_INTERVAL, PeerState, Rotation, ask, peers};
+use super::{CALL_TIMEOUT, MARK_INTERVAL, PROOF_WAIT, PeerState, Rotation, ask, peers};
 use crate::{
     context::Shared,
     guard::{EpochGuard, NodeView, trust::shared_slots},
 };
 
-/// Exchanges marks while this node is a member of a cache whose replicas the agent repairs.
-pub(super) async fn exchange_marks(shared: &Arc<Shared>) {
+/// Whether the directory is known to be restored, or a peer now says so. The guard need not have `view` yet.
+pub(super) async fn is_restored(shared: &Arc<Shared>, view: &NodeView) -> bool {
+    let is_new = shared.restart.get().is_sole_user;
+    if !is_new && !shared.marks.get().is_restored_cache {
+        let view = &Arc::new(view.clone());
+        let mut calls = Vec::new();
+        for peer in peers(view) {
+            let limit = match peer.availability {
+                Availability::Up => PROOF_WAIT.0,
+                Availability::Down => PROOF_WAIT.1,
+            };
+            calls.push(timeout(limit, exchange(shared, view, peer, None)));
+        }
+        join_all(calls).await;
+    }
+    shared.marks.get().is_restored_cache
+}
+
+/// Runs until the agent stops. Returns a reason if the node must restart.
+pub(crate) async fn watch_cache(shared: Arc<Shared>) -> Option<String> {
+    let exchange = exchange_marks(&shared);
+    shared.stop.run_until_cancelled(exchange).await?;
+    let message =
+        "the data directory was restored from an older copy, and may have served old values";
+    shared.guard.report_reset(message, true, None);
+    // If this fails, the next process has to hear it from the peer again.
+    drop(shared.save_marks().await);
+    Some(format!(
+        "{message}; start the node again, and it empties its store"
+    ))
+}
+
+/// Exchanges marks while this node is a member of a cache whose replicas the agent repairs. Returns if a peer
+/// reveals a restore.
+async fn exchange_marks(shared: &Arc<Shared>) {
     let is_repaired = |guard: &EpochGuard| guard.trust().repairs_cache;
     let had_data = shared.identity.get().held;
     let view = super::membership_if(shared, is_repaired).await;
@@ -51,6 +84,9 @@ pub(super) async fn exchange_marks(shared: &Arc<Shared>) {
                 Err(error) => debug!(%peer, %error, "cannot exchange marks with a peer"),
             }
         }
+        if shared.marks.get().is_restored_cache {
+            return;
+        }
         sleep(MARK_INTERVAL).await;
     }
 }
@@ -63,7 +99,9 @@ async fn exchange(
 ) -> Result<(), String> {
     let node = &peer.node_id;
     let endpoint = view.endpoint(node).ok_or("it is no longer a member")?;
-    let client = match super::rotation::is_large(peers(view).count()) {
+    // A connection that is made without a view does not check its peer's cluster, so it must not be kept.
+    let has_view = shared.guard.view().lookup.is_some();
+    let client = match !has_view || super::rotation::is_large(peers(view).count()) {
         true => shared.transient_peer(node, endpoint),
         false => shared.peer(node, endpoint),
     };
@@ -71,14 +109,13 @@ async fn exchange(
     let call = ask::call(shared, view.clone(), client, node, mark, Vec::new());
     let answer = timeout(CALL_TIMEOUT.0, call).await;
     if let Some(evidence) = answer.map_err(|late| late.to_string())?? {
-        shared.marks.get().cover(evidence.mark);
-        let message = format!(
-            "the data directory was restored from an older copy: {}. Slots that had no newer replica \
-             running may hold old values until their keys are written again",
-            evidence.reason
+        debug!(
+            reason = evidence.reason,
+            "the data directory is an older copy"
         );
-        warn!("{message}");
-        shared.guard.report_reset(&message, true, None);
+        let mut marks = shared.marks.get();
+        marks.cover(evidence.mark);
+        marks.is_restored_cache = true;
     }
     Ok(())
 }

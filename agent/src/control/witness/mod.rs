@@ -12,7 +12,7 @@ use std::{
 };
 
 use annulus_ring::{Availability, Endpoint, Member, NodeId, Slot};
-use futures::{StreamExt, future::join5, stream::FuturesUnordered};
+use futures::{StreamExt, future::join4, stream::FuturesUnordered};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -36,6 +36,7 @@ mod old_store;
 mod rotation;
 mod verdict;
 
+pub(crate) use cache::watch_cache;
 pub(crate) use old_store::distrust_old_store;
 use rotation::{PeerState, Rotation};
 pub(crate) use verdict::{accept_old_data, record_as_empty};
@@ -48,7 +49,7 @@ const PROOF_WAIT: (Duration, Duration) = (Duration::from_secs(2), Duration::from
 /// The timeouts for a call that only sends a mark, and for one that also reads the peer's store.
 const CALL_TIMEOUT: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(10));
 
-/// Runs until the agent stops. A cache only [reports](cache) a restored directory.
+/// Runs until the agent stops. A cache has [its own exchange](cache).
 pub(crate) async fn run(shared: Arc<Shared>) {
     let (durable, marks) = watch::channel(0);
     let exchange = async {
@@ -58,10 +59,9 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             Round::new(&shared, round, &view).run(&marks).await;
         }
     };
-    let work = join5(
+    let work = join4(
         advance(&shared, durable),
         exchange,
-        cache::exchange_marks(&shared),
         old_store::record_positions(&shared),
         verdict::watch_store_signal(&shared),
     );
@@ -310,7 +310,7 @@ impl<'a> Round<'a> {
                 return lacks_witness;
             }
             let mut living = directive.living_peers(view, *slot);
-            if !living.any(|one| unresponsive.contains(&one)) {
+            if !living.any(|peer| unresponsive.contains(&peer)) {
                 // No more responses can come, and a forced removal needs this replica as its source.
                 return false;
             }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use annulus_ring::{Position, Slot};
+use annulus_ring::{Position, Slot, copies::Held};
 use tracing::{debug, error, warn};
 
 use crate::{
@@ -20,19 +20,25 @@ pub(super) async fn record_positions(shared: &Arc<Shared>) {
     let mut before = Watermarks::new();
     loop {
         // Read before the store, so that old slot numbers are never recorded under a new numbering.
-        let converted = super::membership_if(shared, EpochGuard::repairs_replicas)
-            .await
-            .converted;
+        let view = super::membership_if(shared, EpochGuard::repairs_replicas).await;
+        let converted = view.converted;
         let is_checked = shared.marks.get().store.is_checked;
         if is_checked {
             match shared.store.call(watermarks).await {
                 Ok(now) => {
+                    let trust = shared.guard.trust();
+                    let awaits_repair = |slot: Slot| {
+                        let is_assigned = |own| view.sets(slot).write_set().contains(&own);
+                        let is_old =
+                            || trust.is_old(&view, slot) && !acknowledges_alone(&view, slot);
+                        view.own.is_some_and(is_assigned) && (!now.contains_key(&slot) || is_old())
+                    };
                     let positions = &mut shared.marks.get().store;
                     if std::mem::replace(&mut positions.converted, converted) != converted {
                         positions.recent.clear();
                         before.clear();
                     }
-                    positions.update(&before, &now);
+                    positions.update(&before, &now, awaits_repair);
                     before = now;
                 }
                 Err(error) => debug!(%error, "cannot read the store's positions"),
@@ -56,6 +62,14 @@ pub(crate) async fn distrust_old_store(
     view: &NodeView,
 ) -> Result<bool, StoreError> {
     let positions = shared.marks.get().store.clone();
+    if !positions.is_checked
+        && shared.guard.trust().repairs_cache
+        && super::cache::is_restored(shared, view).await
+    {
+        clear_cache(shared, None).await?;
+        shared.marks.get().is_restored_cache = false;
+        return Ok(true);
+    }
     if positions.is_checked || positions.recent.is_empty() || positions.converted != view.converted
     {
         return Ok(false);
@@ -65,7 +79,7 @@ pub(crate) async fn distrust_old_store(
         return Ok(false);
     };
     if shared.guard.terms().may_lose_entries() {
-        clear_cache(shared, slot).await?;
+        clear_cache(shared, Some(slot)).await?;
         return Ok(true);
     }
     let node = &view.node;
@@ -76,14 +90,17 @@ pub(crate) async fn distrust_old_store(
     Ok(true)
 }
 
-/// Empties every live replica. That of `outdated` comes last, so that a restart still finds the store to be old.
-async fn clear_cache(shared: &Shared, outdated: Slot) -> Result<(), StoreError> {
+/// Drops the staging replicas and empties the live ones. That of `outdated` comes last, so that a restart still
+/// finds the store to be old.
+async fn clear_cache(shared: &Shared, outdated: Option<Slot>) -> Result<(), StoreError> {
     let clear = move |store: &dyn RangeStore| {
-        let others = watermarks(store)?
-            .into_keys()
-            .filter(|slot| *slot != outdated);
+        let held = Held::from(store.holdings()?);
+        for session in held.sessions() {
+            store.drop_staging(session)?;
+        }
+        let others = held.live.into_keys().filter(|slot| Some(*slot) != outdated);
         others
-            .chain([outdated])
+            .chain(outdated)
             .try_for_each(|slot| store.clear_live(slot))
     };
     shared.store.call(clear).await?;

@@ -85,3 +85,12 @@ async fn a_copy_that_takes_over_doubts_the_tails_that_it_has_merged() {
     store.begin_reign(&[(SLOT, Epoch(3))]).unwrap();
     assert_eq!(unconfirmed_keys(&store).await, ["next", "fetched"]);
 }
+
+#[tokio::test]
+async fn an_owner_reports_no_position_above_a_doubtful_record() {
+    let (_dir, store) = briefly_returned().await;
+    store.begin_reign(&[(SLOT, Epoch(3))]).unwrap();
+    assert_eq!(store.acknowledged(SLOT), Some(at(1, 1)));
+    replicate(&store, put("new", at(3, 1), "v"), at(3, 0)).await;
+    assert_eq!(store.acknowledged(SLOT), Some(at(3, 0)));
+}
