@@ -62,7 +62,7 @@ impl Reloading {
         let mut loaded = self.loaded();
         let path = &self.settings.path;
         // A pipe can be read only once.
-        let is_stream = path.metadata().is_ok_and(|it| !it.is_file());
+        let is_stream = path.metadata().is_ok_and(|metadata| !metadata.is_file());
         if !is_stream
             && let text = annulus_util::read_toml_text(path).ok()
             && text != loaded.text

@@ -244,7 +244,7 @@ fn an_emptied_owner_whose_clock_was_set_back_leaves_no_stale_value() {
         let version = owner.node.write(ring, "k", "v", "first").unwrap();
         version.parse::<u64>().unwrap()
     };
-    let before = Vec::from_iter((0..20).map(|_| write(&owner, &ring)));
+    let before: Vec<_> = (0..20).map(|_| write(&owner, &ring)).collect();
     owner.restart_server();
     // Without a live peer, it serves before the leader has recorded its loss.
     let alone = ring.with_availability(B, Down);

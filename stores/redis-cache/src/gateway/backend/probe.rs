@@ -37,7 +37,10 @@ impl Backend {
             Ok(Err(error)) => error,
             Err(_) => io::Error::other(format!("it did not answer within {PROBE_TIMEOUT:?}")),
         };
-        if error.get_ref().is_some_and(|it| it.is::<ExposedPassword>()) {
+        if error
+            .get_ref()
+            .is_some_and(|cause| cause.is::<ExposedPassword>())
+        {
             return Probe::Rejected(error.to_string());
         }
         let reply = error
