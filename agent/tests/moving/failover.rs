@@ -152,12 +152,12 @@ async fn with_a_quorum_of_three_a_copy_learns_which_records_are_unacknowledged()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watermark_never_covers_a_discarded_record() {
-    let ring = three().await;
+    let ring = Ring::of_three().await;
     let owner = ring.node("a");
     owner.store.assign(SLOT, "stray".into(), Some("1".into()));
     // The repair's last call fails, as if the node had crashed before it.
     owner.store.break_slot(Some(SLOT));
-    let term = Epoch(ring.fail_over(1, "b", "g").await);
+    let term = Epoch(ring.fail_over(1, "b", "c").await);
     eventually("the discard", || value(owner, "stray").is_none()).await;
     let held = || annulus_agent::RangeStore::last_position(&*owner.store, SLOT).unwrap();
     eventually("NO-LOST-WRITE: the new term", || held().reign == term).await;
