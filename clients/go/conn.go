@@ -20,6 +20,9 @@ import (
 // reconnectInterval limits how often a connection to the wrong party is replaced.
 const reconnectInterval = time.Second
 
+// errUnsent marks an attempt that failed before it had a connection.
+var errUnsent = fmt.Errorf("%w", ErrUnavailable)
+
 // ConnConfig configures a [Conn].
 type ConnConfig struct {
 	// Service dials [Member.Service] instead of [Member.Endpoint]. Set it for services behind a sidecar.
@@ -199,7 +202,7 @@ func (c *Conn) interpret(target Target, r response) error {
 		// A node with a newer epoch forwarded the request. The next one should go directly.
 		c.router.client.requestRefresh(version)
 	}
-	kind := ErrUnavailable
+	kind := errUnsent
 	if r.sent {
 		kind = ErrOutcomeUnknown
 	}

@@ -2,6 +2,7 @@ package annulus
 
 import (
 	"context"
+	"errors"
 	"io"
 	"slices"
 
@@ -158,9 +159,14 @@ func (s *openStream) RecvMsg(message any) error {
 		return err
 	}
 	r := response{trailer: s.Trailer(), err: err, sent: true}
-	if cause := s.conn.interpret(s.target, r); Rejection(r.get) != nil {
+	cause := s.conn.interpret(s.target, r)
+	if Rejection(r.get) != nil {
 		s.conn.router.client.requestRefresh(s.target.Route.Table.Version())
 		return statusError{cause, status.Code(err)}
+	}
+	// gRPC reports a broken connection as Unavailable, although the node may have applied the requests.
+	if header, _ := s.Header(); len(header) == 0 && status.Code(err) == codes.Unavailable && errors.Is(cause, ErrOutcomeUnknown) {
+		return withStatus(cause)
 	}
 	return err
 }

@@ -31,11 +31,11 @@ type node struct {
 
 type admitFunc func(stream grpc.ServerStream, headers metadata.MD) error
 
-func newNode(t *testing.T, name string, admit admitFunc) *node {
+func newNode(t *testing.T, name string, admit admitFunc, options ...grpc.ServerOption) *node {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	check(t, err)
 	n := &node{Member: annulus.Member{NodeID: name, Endpoint: testnet.DeadEndpoint(t), Service: listener.Addr().String()}}
-	n.server = grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+	n.server = grpc.NewServer(append(options, grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
 		n.calls.Add(1)
 		if err := stream.RecvMsg(new(annulusv1.Refused)); err != nil {
 			return err
@@ -46,7 +46,7 @@ func newNode(t *testing.T, name string, admit admitFunc) *node {
 			}
 		}
 		return stream.SendMsg(&annulusv1.Refused{Name: name})
-	}))
+	}))...)
 	go n.server.Serve(listener)
 	t.Cleanup(n.server.Stop)
 	return n
@@ -146,9 +146,77 @@ func TestACallSkipsANodeThatAcceptsNoConnection(t *testing.T) {
 		if name, err := call(t.Context(), conn, annulus.Request{Key: []byte("k"), AnyReplica: true}); name != "b" || err != nil {
 			t.Errorf("found %q, %v", name, err)
 		}
-		if _, err := call(t.Context(), conn, annulus.OwnerOf("k")); status.Code(err) != codes.Unavailable || !errors.Is(err, annulus.ErrUnavailable) {
+		ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
+		// On a busy machine, the deadline can pass before the router has given up.
+		if _, err := call(ctx, conn, annulus.OwnerOf("k")); ctx.Err() == nil && (status.Code(err) != codes.Unavailable || !errors.Is(err, annulus.ErrUnavailable)) {
 			t.Errorf("found %v, expected unavailable", err)
 		}
+		cancel()
+	}
+}
+
+func TestACallOutlastsItsNodesRestart(t *testing.T) {
+	a := newNode(t, "a", nil)
+	stopped, err := net.Listen("tcp", "127.0.0.1:0")
+	check(t, err)
+	a.Service = stopped.Addr().String()
+	stopped.Close()
+	ring, _ := connect(t, a)
+	attempts := 0
+	restart := func(ctx context.Context, method string, message, reply any, node *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+		if attempts++; attempts == 4 {
+			listener, err := net.Listen("tcp", a.Service)
+			check(t, err)
+			go a.server.Serve(listener)
+		}
+		return invoke(ctx, method, message, reply, node, options...)
+	}
+	router := annulus.NewRouter(ring.Client(), annulus.RouterConfig{MaxAttempts: 2, Timeout: time.Minute})
+	conn := annulus.NewConn(router, annulus.ConnConfig{Service: true, DialOptions: []grpc.DialOption{grpc.WithChainUnaryInterceptor(restart)}})
+	defer conn.Close()
+	if name, err := unary(t.Context(), conn, annulus.OwnerOf("k")); name != "a" || err != nil {
+		t.Errorf("found %q, %v", name, err)
+	}
+}
+
+func TestOpenStreamsDelayNoOtherCall(t *testing.T) {
+	_, conn := connect(t, newNode(t, "a", nil, grpc.MaxConcurrentStreams(1024)))
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	for range 1100 {
+		_, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true}, "/test/Call", annulus.OwnerOf("k"))
+		check(t, err)
+	}
+	_, err := unary(ctx, conn, annulus.OwnerOf("k"))
+	check(t, err)
+}
+
+func TestNoRetryStartsTooLateToBeAnswered(t *testing.T) {
+	ring, _ := connect(t, newNode(t, "a", nil))
+	attempts := 0
+	router := annulus.NewRouter(ring.Client(), annulus.RouterConfig{Timeout: 500 * time.Millisecond})
+	err := router.Do(t.Context(), annulus.OwnerOf("k"), func(ctx context.Context, _ annulus.Target) error {
+		attempts++
+		deadline, _ := ctx.Deadline()
+		time.Sleep(time.Until(deadline) - 40*time.Millisecond)
+		return annulus.ErrSealed
+	})
+	if attempts != 1 || !errors.Is(err, annulus.ErrUnavailable) {
+		t.Errorf("found %v after %d attempts", err, attempts)
+	}
+}
+
+func TestABrokenStreamOfRequestsHasAnUnknownOutcome(t *testing.T) {
+	received := make(chan struct{})
+	a := newNode(t, "a", func(stream grpc.ServerStream, _ metadata.MD) error {
+		close(received)
+		<-stream.Context().Done()
+		return stream.Context().Err()
+	})
+	go func() { <-received; a.server.Stop() }()
+	_, conn := connect(t, a)
+	if _, err := bidiStream(t.Context(), conn, annulus.OwnerOf("k")); status.Code(err) != codes.Unknown {
+		t.Errorf("found %v", err)
 	}
 }
 

@@ -18,11 +18,15 @@ const (
 	avoidFailedFor = 5 * time.Second
 	// epochWait is the longest wait for an epoch that a node reported.
 	epochWait = time.Second
+	// answerTime is what a retry needs to be answered. One that times out would turn a refusal into an unknown
+	// outcome.
+	answerTime = 100 * time.Millisecond
 )
 
 // RouterConfig configures a [Router]. Values of zero or less select the defaults.
 type RouterConfig struct {
-	// MaxAttempts limits the attempts of one request. Default 8.
+	// MaxAttempts limits the attempts of one request. Default 8. A [Conn] does not count the earlier
+	// attempts that it could not send, so that a request outlasts its node's restart.
 	MaxAttempts int
 	// Timeout limits a request whose context has no deadline. Default 5 s.
 	Timeout time.Duration
@@ -73,6 +77,8 @@ func NewRouter(client *Client, config RouterConfig) *Router {
 //   - [ErrOutcomeUnknown], a timeout, an EOF or another network error: the same, but only if the request
 //     is idempotent.
 //   - Any other error: return it.
+//
+// No retry starts in the last tenth of the time, or the last 100 ms if that is shorter.
 //
 // When Do gives up, its error wraps ErrOutcomeUnknown if any attempt may have been applied, and otherwise
 // ErrUnavailable. It also wraps ctx's error, if any. Before the first attempt, Do waits for a snapshot,
@@ -131,6 +137,7 @@ type retry struct {
 }
 
 func (r *retry) run(ctx context.Context, attempt func(context.Context, Target) error) error {
+	reserved, unsent := min(answerTime, timeLeft(ctx)/10), 0
 	for attempts := 1; ; attempts++ {
 		target, alternatives := r.next()
 		err := r.try(ctx, attempt, target, alternatives)
@@ -147,14 +154,20 @@ func (r *retry) run(ctx context.Context, attempt func(context.Context, Target) e
 		if result == unknown {
 			r.uncertain = failure
 		}
-		if result == rejected && r.suspectsWatch(err, attempts) {
+		if result == rejected && r.suspectsWatch(err, attempts-unsent) {
 			r.router.client.requestRefresh(r.route.Table.Version())
 		}
-		if attempts >= r.router.config.MaxAttempts || result == unknown && !r.request.Idempotent {
+		if attempts-unsent >= r.router.config.MaxAttempts || result == unknown && !r.request.Idempotent {
 			return r.giveUp(failure, ctx.Err())
 		}
-		r.wait(ctx, target, alternatives, err)
-		if err := cmp.Or(ctx.Err(), r.reroute()); err != nil {
+		if errors.Is(err, errUnsent) {
+			unsent++
+		}
+		waiting, cancel := context.WithTimeout(ctx, timeLeft(ctx)-reserved)
+		r.wait(waiting, target, alternatives, err)
+		isLate := waiting.Err() != nil
+		cancel()
+		if err := cmp.Or(ctx.Err(), r.reroute()); err != nil || isLate {
 			return r.giveUp(failure, err)
 		}
 	}

@@ -11,8 +11,11 @@ import (
 // ErrClosed reports the use of a client after Close.
 var ErrClosed = errors.New("the client is closed")
 
-// A Pool keeps one connection per endpoint. It replaces one that has gone silent. Calls in flight finish on a
-// connection that was dropped.
+// maxCalls is below a node's limit on the concurrent calls of a connection, beyond which gRPC makes calls wait.
+const maxCalls = 1000
+
+// A Pool keeps one connection per endpoint. It replaces one that has gone silent or is full. Calls in flight
+// finish on a connection that was dropped.
 type Pool struct {
 	Dialer Dialer
 
@@ -43,7 +46,7 @@ func (p *Pool) Acquire(endpoint string) (conn *grpc.ClientConn, release func(), 
 		return nil, nil, ErrClosed
 	}
 	entry := p.open[endpoint]
-	if entry != nil && !entry.silence.Begin() {
+	if entry != nil && (entry.references > maxCalls || !entry.silence.Begin()) {
 		delete(p.open, endpoint)
 		entry.release()
 		entry = nil
