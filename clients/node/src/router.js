@@ -15,6 +15,8 @@ const DEFAULTS = { timeoutMs: 5_000, reach: 'owner', repeatable: false, maxTries
 const FIRST_PAUSE_MS = 10;
 const MAX_PAUSE_MS = 500;
 const REFRESH_WAIT_MS = 1_000;
+/** What a retry needs to be answered. One that times out would turn a refusal into an unknown outcome. */
+const ANSWER_MS = 100;
 /** How long a member that failed is tried last. */
 const AVOID_MS = 5_000;
 
@@ -88,6 +90,7 @@ export class Router {
     const { timeoutMs, reach, repeatable, maxTries } = options ? checked(this.#defaults, options) : this.#defaults;
     const bytes = Buffer.from(toBytes(key));
     const deadline = new Deadline(timeoutMs);
+    const retryMs = () => Math.max(0, deadline.leftMs - Math.min(ANSWER_MS, timeoutMs / 10));
     await this.#client.waitFor(1, timeoutMs);
     /** Nodes tried since the last pause or refresh. @type {Set<string>} */
     const tried = new Set();
@@ -107,8 +110,9 @@ export class Router {
         const result = await send(attempt, { member, slot, stamp, headers: headersOf(stamp, bytes), timeoutMs: share });
         this.#avoided.delete(member.nodeId);
         return result;
-      } catch (error) {
-        if (!(error instanceof CallError)) throw error;
+      } catch (thrown) {
+        const error = thrown instanceof CallError ? thrown : grpcRefusal(thrown);
+        if (!error) throw thrown;
         const { nodeId } = member;
         uncertain ||= error.kind === 'unknown';
         if (['unknown', 'unavailable'].includes(error.kind)) this.#avoided.set(nodeId, performance.now() + AVOID_MS);
@@ -137,9 +141,9 @@ export class Router {
         } else if (!hinted && (error.kind === 'sealed' || candidates.length === 1)) {
           tried.clear();
           const pause = Math.min(FIRST_PAUSE_MS * 2 ** (tries - 1), MAX_PAUSE_MS) * (1 - Math.random() / 2);
-          await this.#client.refresh(table, Math.min(pause, deadline.leftMs));
+          await this.#client.refresh(table, Math.min(pause, Math.ceil(retryMs())));
         }
-        if (deadline.leftMs === 0) throw new RouteError(error, last);
+        if (retryMs() === 0) throw new RouteError(error, last);
       }
     }
   }
@@ -165,6 +169,13 @@ function send(attempt, target) {
     controller.abort(error);
     return error;
   });
+}
+
+/** The node's refusal in an error of grpc-js, if there is one. @param {unknown} error */
+function grpcRefusal(error) {
+  const metadata = /** @type {{ metadata?: { get(name: string): unknown } } | null} */ (error)?.metadata;
+  const refusal = typeof metadata?.get === 'function' ? CallError.fromHeaders(metadata) : null;
+  return refusal && new CallError(refusal.kind, { epoch: refusal.epoch, owner: refusal.owner, cause: error });
 }
 
 /**

@@ -1,5 +1,6 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Metadata } from '@grpc/grpc-js';
 
@@ -123,6 +124,21 @@ test('stamps and refusals convert to and from headers', async () => {
     const { kind, epoch, owner } = CallError.fromHeaders(headers);
     assert.deepEqual([kind, epoch, owner], ['not-owner', 9n, 'b']);
   }
+});
+
+test('a refusal in a gRPC error is followed', async () => {
+  const failure = (trailers) => Object.assign(new Error('14 UNAVAILABLE'), { metadata: Metadata.fromHttp2Headers(trailers) });
+  const moved = failure({ 'annulus-refused': 'not-owner', 'annulus-epoch': '8', 'annulus-owner': 'b' });
+  assert.deepEqual(await trace(routerOf(), moved), ['a 7 1', 'b 7 2']);
+  await assert.rejects(trace(routerOf(), failure({})), { message: '14 UNAVAILABLE' });
+});
+
+test('no retry starts too late to be answered', async () => {
+  const refuseLate = async ({ timeoutMs }) => {
+    await sleep(Math.max(0, timeoutMs - 90));
+    throw new CallError('sealed');
+  };
+  await assert.rejects(routerOf().call('k', refuseLate, { timeoutMs: 1_000 }), { tries: 1 });
 });
 
 test('bad router options are named', () => {

@@ -24,6 +24,8 @@ T = TypeVar("T")
 
 _AVOID_FAILED_SECONDS = 5.0
 _REFRESH_WAIT_SECONDS = 1.0
+# What a retry needs to be answered. One that times out would turn a refusal into an unknown outcome.
+_ANSWER_SECONDS = 0.1
 
 
 class Stamp(NamedTuple):
@@ -139,7 +141,8 @@ class Router:
 
         It retries after ``EpochMismatch``, ``Sealed``, ``Unavailable`` and
         ``ConnectionRefusedError``. After ``OutcomeUnknown``, ``TimeoutError`` or another
-        ``ConnectionError``, it retries only if ``idempotent``. Other exceptions propagate.
+        ``ConnectionError``, it retries only if ``idempotent``. A gRPC error with the trailer
+        ``annulus-refused`` counts as the refusal that it names. Other exceptions propagate.
         After ``Moved``, it tries the slot's destination, unless a newer snapshot has arrived.
 
         When it gives up, it raises ``OutcomeUnknown`` if any attempt may have been
@@ -157,8 +160,10 @@ class Router:
             target = call.next_target(client.table())
             try:
                 result = attempt(target)
-            except _RETRYABLE as error:
-                waits = call.failed(error)
+            except Exception as error:
+                if not (failure := _retryable(error)):
+                    raise
+                waits = call.failed(failure)
             else:
                 break
             for place, seconds in waits:
@@ -310,9 +315,13 @@ class _Call:
                 self._hinted = _members_named(table, error.owner)
         if not self._hinted and not self._others:
             self._tried.clear()
-            yield table.place, self.deadline.next_pause()
-        if not self.deadline.left():
+            yield table.place, min(self.deadline.next_pause(), self._retry_time())
+        if not self._retry_time():
             self._give_up()
+
+    def _retry_time(self) -> float:
+        """The seconds in which a retry may still start."""
+        return max(0.0, self.deadline.left() - min(_ANSWER_SECONDS, self._timeout / 10))
 
     def _give_up(self) -> NoReturn:
         target, error = self._target, self._error
@@ -337,14 +346,38 @@ async def _run(
             target = call.next_target(client.table())
         try:
             result = await (attempt(target) if started is None else started)
-        except _RETRYABLE as error:
-            waits = call.failed(error)
+        except Exception as error:
+            if not (failure := _retryable(error)):
+                raise
+            waits = call.failed(failure)
         else:
             call.succeeded()
             return result
         started = None
         for place, seconds in waits:
             await client.refresh(place, seconds)
+
+
+def _retryable(error: Exception) -> Exception | None:
+    """``error`` if the router knows it, or else the node's refusal that a gRPC error carries."""
+    if isinstance(error, _RETRYABLE):
+        return error
+    read = getattr(error, "trailing_metadata", None)
+    trailers = dict(iter(read() or ())) if callable(read) else {}
+    reason = trailers.get("annulus-refused")
+    refusal: Exception
+    if reason is None:
+        return None
+    if reason in ("stale", "not-owner"):
+        epoch = trailers.get("annulus-epoch", "")
+        owner = trailers.get("annulus-owner")
+        refusal = EpochMismatch(int(epoch) if epoch.isdecimal() else 0, owner)
+    elif reason == "sealed":
+        refusal = Sealed("the slot is sealed for a handover")
+    else:
+        refusal = Unavailable(f"the node refused the request as {reason}")
+    refusal.__cause__ = error
+    return refusal
 
 
 def _awaitable(result: Awaitable[T]) -> Awaitable[T]:

@@ -2,9 +2,11 @@
 
 import asyncio
 import pickle
+import time
 import unittest
 from unittest.mock import AsyncMock, Mock, patch
 
+import grpc
 from annulus import (
     AsyncRouter,
     EpochMismatch,
@@ -74,6 +76,32 @@ class Routing(unittest.TestCase):
         )
         self.assertRaises(Unavailable, self.call, Sealed, Sealed, Sealed)
         self.assertRaises(KeyError, self.call, KeyError)
+
+    def test_a_refusal_in_a_grpc_error_is_followed(self):
+        def failure(**trailers):
+            pairs = [(f"annulus-{name}", value) for name, value in trailers.items()]
+            return grpc.aio.AioRpcError(
+                grpc.StatusCode.UNAVAILABLE,
+                grpc.aio.Metadata(),
+                grpc.aio.Metadata(*pairs),
+            )
+
+        moved = failure(refused="not-owner", epoch="20", owner="n2")
+        self.assertEqual(self.call(moved), [("n0", 10, 1), ("n2", 10, 2)])
+        for reason in ["stale", "behind", "sealed", "unavailable"]:
+            self.assertEqual(self.call(failure(refused=reason)), [("n0", 10, 1)] * 2)
+        attempt = AsyncMock(side_effect=[moved, "done"])
+        self.assertEqual(asyncio.run(self.router.call("a", attempt)), "done")
+        self.assertRaises(grpc.RpcError, self.call, failure())
+
+    def test_no_retry_starts_too_late_to_be_answered(self):
+        def refuse_late(target):
+            time.sleep(max(0, target.timeout - 0.04))
+            raise Sealed
+
+        attempt = Mock(side_effect=refuse_late)
+        self.assertRaises(Unavailable, self.router.call, "a", attempt, timeout=0.5)
+        attempt.assert_called_once()
 
     def test_the_deadline_ends_retries(self):
         self.assertRaises(Unavailable, self.call, Sealed, timeout=1e-9)
