@@ -135,6 +135,7 @@ where
         .pool_idle_timeout(IDLE_TIMEOUT)
         .http1_max_headers(MAX_HEADERS)
         .http2_max_header_list_size(MAX_HEADER_BYTES)
+        .http2_initial_connection_window_size(annulus_daemon::listener::CONNECTION_WINDOW)
         .http2_only(is_http2)
         .build(connector)
 }

@@ -6,6 +6,7 @@ use std::{
     task::{Context, Poll},
 };
 
+use annulus_daemon::upload::fail_on_cancel;
 use bytes::Bytes;
 use futures::{
     StreamExt, TryStreamExt,
@@ -142,6 +143,12 @@ impl<S: State> OwnershipLayer<S> {
             let served = ownership.serve_hook(name, &head, Body::new(body));
             return Ok(served.await.unwrap_or_else(|error| error_response(&error)));
         }
+        let protocol = Protocol::of(&head);
+        if protocol == Protocol::Grpc
+            && let Some(upload) = body::take(&mut body)
+        {
+            body::give_back(fail_on_cancel(upload), &mut body);
+        }
         let Some(key) = (self.key)(&head) else {
             let response = inner.oneshot(Request::from_parts(head, body)).await?;
             return Ok(response.map(Body::new));
@@ -151,7 +158,6 @@ impl<S: State> OwnershipLayer<S> {
             tracing::warn!(path = head.uri.path(), "{NO_GRACE}");
             return Ok(text(StatusCode::FORBIDDEN, NO_GRACE.to_owned()));
         }
-        let protocol = Protocol::of(&head);
         let origin = origin_of(&head.headers);
         let admission = match ownership.admit_now(&key, origin) {
             Some(admission) => admission,

@@ -8,8 +8,8 @@ use http::{Request, Version, request::Parts, response};
 use http_body_util::BodyExt;
 use serde_json::json;
 use tokio::{io::AsyncReadExt, net::TcpListener, sync::Notify};
-use tonic::transport::{Server, server::TcpIncoming};
-use tower::ServiceExt;
+use tonic::{Code, Status, transport::server::TcpIncoming};
+use tower::{Layer as _, ServiceExt, service_fn};
 
 use super::{KEY, Node, SECRET, is_blocked};
 use crate::{Options, Ownership, Permit, protocol::Call, secret};
@@ -129,7 +129,8 @@ async fn a_forwarded_grpc_call_keeps_its_trailers() {
     let (a, b) = (Node::owner().await, Node::start("b", None).await);
     let (listener, address) = listen().await;
     let (_reporter, health) = tonic_health::server::health_reporter();
-    let server = Server::builder()
+    let server = annulus_daemon::listener::server()
+        .accept_http1(true)
         .layer(a.ownership.layer(key))
         .add_service(health);
     b.route(7, "a", &address).await;
@@ -141,6 +142,21 @@ async fn a_forwarded_grpc_call_keeps_its_trailers() {
         ended = server.serve_with_incoming(TcpIncoming::from(listener)) => panic!("{ended:?}"),
         body = call => assert_eq!(body.trailers().unwrap()["grpc-status"], "0"),
     }
+}
+
+#[tokio::test]
+async fn a_canceled_upload_does_not_reach_a_handler_as_the_code_that_tonic_reads_as_its_end() {
+    let handler = service_fn(|request: Request<tonic::body::Body>| async {
+        let status = request.into_body().collect().await.unwrap_err();
+        Ok::<_, Status>(status.into_http::<Body>())
+    });
+    let node = Node::owner().await;
+    let service = node.ownership.layer(key).layer(handler);
+    let canceled = futures::stream::iter([Err::<Bytes, _>(Status::cancelled("reset"))]);
+    let request = health_check().map(|_| tonic::body::Body::new(Body::from_stream(canceled)));
+    let response = service.oneshot(request).await.unwrap();
+    let status = Status::from_header_map(response.headers()).unwrap();
+    assert_eq!(status.code(), Code::Aborted);
 }
 
 #[tokio::test]
