@@ -396,10 +396,10 @@ fn a_dead_member_can_be_removed_during_a_refill() {
 }
 
 #[test]
-fn refills_need_feature_level_5_and_a_warm_up() {
+fn refills_need_feature_level_5_and_below_8_a_warm_up() {
     for (level, warm_up) in [
         (FeatureLevel(4), BY_TIME),
-        (FeatureLevel::NEWEST, WarmUp::default()),
+        (FeatureLevel(7), WarmUp::default()),
     ] {
         let mut world = cache_with(level, 2, warm_up);
         assert!(!may_restart(&world, "a"));
