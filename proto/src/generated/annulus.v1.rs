@@ -10851,6 +10851,9 @@ pub struct Renew {
     /// The tasks that have ended since the last heartbeat.
     #[prost(message, repeated, tag = "5")]
     pub task_results: ::prost::alloc::vec::Vec<TaskResult>,
+    /// The directory's durable mark, as in `WitnessRequest`. 0 = none.
+    #[prost(uint64, tag = "6")]
+    pub mark: u64,
 }
 /// The changes in a node's durable state since its last report on this stream. The first report after a
 /// Hello is complete. The node syncs everything to disk before it reports it.
@@ -11237,6 +11240,9 @@ pub struct Welcome {
     /// that every replica is untrusted.
     #[prost(bool, tag = "5")]
     pub rebuild: bool,
+    /// The highest `Renew.mark` that this server has received from this directory. 0 = none.
+    #[prost(uint64, tag = "6")]
+    pub mark: u64,
 }
 /// A snapshot plus the per-slot epochs that a node needs to admit requests.
 #[derive(Clone, PartialEq, ::prost::Message)]
