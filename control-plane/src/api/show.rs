@@ -232,8 +232,14 @@ fn ring_conditions(view: &RingView, reports: &Reports, now_ms: u64) -> Vec<condi
         .filter_map(|found| found.node.clone())
         .collect();
     if !idle.is_empty()
-        && let Ok(answer) = restart::assess(ring, reports, &idle, now_ms)
+        && let Ok(mut answer) = restart::assess(ring, reports, &idle, now_ms)
     {
+        // `ok-to-restart` also refuses a node that may have the only copy of evicted keys.
+        for keys in answer.keys_at_risk.iter().filter(|keys| keys.is_evicted) {
+            for batch in &mut answer.batches {
+                batch.retain(|node| *node != keys.node);
+            }
+        }
         for condition in &mut found {
             condition.apply_restart_check(&answer);
         }
