@@ -39,10 +39,14 @@ test('the dashboard of an external ring', async (t) => {
   /** @type {(locator: import('playwright-core').Locator, text: string | RegExp) => Promise<void>} */
   const shows = (locator, text) => locator.filter({ hasText: text }).first().waitFor();
 
-  /** Claims a task, and returns its kind and token. */
-  async function claim() {
-    const { task, token } = JSON.parse(await cluster.run('move claim shards -o json'));
-    return { task, token: `${token.generation}.${token.counter}` };
+  /** @typedef {{ token: { generation: string, counter: string } }} Task */
+  const tokenOf = (/** @type {Task} */ { token }) => `${token.generation}.${token.counter}`;
+  const claim = async () => JSON.parse(await cluster.run('move claim shards -o json'));
+
+  /** Completes the next task, and those that its completion claims. */
+  async function work() {
+    let task = await claim();
+    while (task) task = JSON.parse(await cluster.run(`move done shards ${tokenOf(task)} -o json`)).next;
   }
 
   /** @param {NodeJS.Signals} signal */
@@ -53,7 +57,9 @@ test('the dashboard of an external ring', async (t) => {
     assert.doesNotMatch(await page.getByRole('main').innerText(), /healthy/i);
   }
 
-  for (let left = 2; left > 0; left--) await cluster.run(`move done shards ${(await claim()).token}`);
+  // Each member has a first activation.
+  await work();
+  await work();
 
   await t.test('shows the balancer as `ring balance` does', async () => {
     await open('Load');
@@ -84,19 +90,18 @@ test('the dashboard of an external ring', async (t) => {
 
   await t.test('counts only the slots that have yet to switch as moving', async () => {
     await cluster.run('node join shards db2 --detach');
-    for (let task = ''; task !== 'activate';) {
-      const claimed = await claim();
-      await cluster.run(`move done shards ${claimed.token}`);
-      task = claimed.task;
+    let external = { switched_slots: 0, remaining_slots: 0 };
+    while (external.switched_slots === 0) {
+      await work();
+      ({ external } = JSON.parse(await cluster.run('ring show shards -o json')));
     }
-    const { external } = JSON.parse(await cluster.run('ring show shards -o json'));
-    assert(external.switched_slots > 0 && external.remaining_slots > 0);
+    assert(external.remaining_slots > 0);
     await shows(card('Ring').getByRole('img'), `slots${external.remaining_slots} moving`);
   });
 
   await t.test('quotes a repeated error once, with its line breaks', async () => {
-    for (const { token } of [await claim(), await claim()]) {
-      await cluster.run(`move fail shards ${token} --error`, 'disk full\nin /data');
+    for (const task of [await claim(), await claim()]) {
+      await cluster.run(`move fail shards ${tokenOf(task)} --error`, 'disk full\nin /data');
     }
     await shows(card('Moves'), 'Same as move');
     assert.equal((await card('Moves').innerText()).split('disk full\nin /data').length, 2);
