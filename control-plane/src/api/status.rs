@@ -208,6 +208,9 @@ pub(crate) enum ApiError {
     /// A new hash would delete every entry of a cache.
     #[error("a new hash deletes every entry of the cache {ring}")]
     EmptiesCache { ring: RingName },
+    /// An adoption would empty the servers of a cache.
+    #[error("ring {ring} stays in recovery: {effect}")]
+    EmptiesServers { ring: RingName, effect: String },
     /// A new member's store would delete keys that the ring did not write.
     #[error("{0}")]
     ForeignKeys(String),
@@ -305,6 +308,7 @@ impl ApiError {
             | Self::NotEnoughSpace(_)
             | Self::NotEnoughMemory(_)
             | Self::EmptiesCache { .. }
+            | Self::EmptiesServers { .. }
             | Self::ForeignKeys(_)
             | Self::KeysUnknown(_)
             | Self::ReplicasRunning { .. }
@@ -372,6 +376,7 @@ impl ApiError {
             Self::NotEnoughSpace(_) => "NotEnoughSpace",
             Self::NotEnoughMemory(_) => "NotEnoughMemory",
             Self::EmptiesCache { .. } => "EmptiesCache",
+            Self::EmptiesServers { .. } => "EmptiesServers",
             Self::ForeignKeys(_) => "ForeignKeys",
             Self::KeysUnknown(_) => "KeysUnknown",
             Self::ReplicasRunning { .. } => "ReplicasRunning",

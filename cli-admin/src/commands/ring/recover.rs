@@ -14,7 +14,7 @@ use serde::Serialize;
 pub use self::external::survey_task;
 use super::{print_done, snapshots::EpochView};
 use crate::{
-    exit::{Failure, Result},
+    exit::Result,
     input::{Global, values::trimmed},
     output::render::{self, Render, Wide},
 };
@@ -44,6 +44,7 @@ impl RecoverArgs {
             request_id: admin.request_id(),
             ring: self.ring.to_string(),
             absent: self.absent.iter().map(ToString::to_string).collect(),
+            accept: self.accept,
             ..Default::default()
         }
     }
@@ -72,22 +73,8 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, args: RecoverArgs)
             },
         );
     }
-    if !args.accept {
-        check_entries_kept(admin, &args.ring).await?;
-    }
     let adopted = admin.adopt_ring(args.request(admin)).await?;
     print_done(global, &args.ring, "recovered", &adopted)
-}
-
-async fn check_entries_kept(admin: &AdminClient, ring: &RingName) -> Result {
-    let status = admin.recovery(ring).await?;
-    match status.entries.filter(|_| status.purges) {
-        Some(effect) => Err(Failure::refused(
-            format!("ring {ring} stays in recovery: {effect}"),
-            "if a node is absent, start it and repeat the command; to give up the entries, add --accept",
-        )),
-        None => Ok(()),
-    }
 }
 
 /// The printed form of [`v1::RecoveryStatus`].

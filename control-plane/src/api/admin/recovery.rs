@@ -139,6 +139,12 @@ pub(super) async fn adopt(
     }
     let found = findings(context, &ring).await?;
     let found = found.ok_or_else(|| Rejection::NotRecovering { ring: ring.clone() })?;
+    if let Some(effect @ Entries::Purged(_)) = &found.assessment.entries
+        && !request.accept
+    {
+        let effect = effect.to_string();
+        return Err(ApiError::EmptiesServers { ring, effect });
+    }
     // The new generation is derived from this time. Nodes ignore a generation below that of the newest
     // backup restore they have seen, so do not go below it even if this server's clock is behind.
     let now_ms = context

@@ -252,7 +252,7 @@ requests! {
     FoundRingRequest in ring { accept, map, nodes }
     ConvertRequest in ring { hash, seed, layout, tokens, double, ignore_space, accept }
     AbortRepartitionRequest in ring {}
-    AdoptRingRequest in ring { dry_run, absent, stopped, lost, surveys }
+    AdoptRingRequest in ring { dry_run, absent, stopped, lost, surveys, accept }
     BeginRecoveryRequest in ring { generation }
     DeleteRingRequest in ring { force }
     SetReplicationRequest in ring { rf, w, r, accept }
