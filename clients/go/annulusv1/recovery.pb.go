@@ -214,7 +214,9 @@ type AdoptRingRequest struct {
 	Stopped *string     `protobuf:"bytes,5,opt,name=stopped,proto3,oneof" json:"stopped,omitempty"`
 	Lost    []*SlotSpan `protobuf:"bytes,6,rep,name=lost,proto3" json:"lost,omitempty"`
 	// External rings: only describe the result, in the response's notes.
-	DryRun        bool `protobuf:"varint,7,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun bool `protobuf:"varint,7,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// Cache rings: adopt even if that empties the cache servers, as `RecoveryStatus.purges` foretells.
+	Accept        bool `protobuf:"varint,8,opt,name=accept,proto3" json:"accept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -294,6 +296,13 @@ func (x *AdoptRingRequest) GetLost() []*SlotSpan {
 func (x *AdoptRingRequest) GetDryRun() bool {
 	if x != nil {
 		return x.DryRun
+	}
+	return false
+}
+
+func (x *AdoptRingRequest) GetAccept() bool {
+	if x != nil {
+		return x.Accept
 	}
 	return false
 }
@@ -408,7 +417,7 @@ const file_annulus_v1_recovery_proto_rawDesc = "" +
 	"\a_reasonB\t\n" +
 	"\a_sourceB\n" +
 	"\n" +
-	"\b_entries\"\xff\x01\n" +
+	"\b_entries\"\x97\x02\n" +
 	"\x10AdoptRingRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -417,7 +426,8 @@ const file_annulus_v1_recovery_proto_rawDesc = "" +
 	"\asurveys\x18\x04 \x03(\v2\x18.annulus.v1.MemberSurveyR\asurveys\x12\x1d\n" +
 	"\astopped\x18\x05 \x01(\tH\x00R\astopped\x88\x01\x01\x12(\n" +
 	"\x04lost\x18\x06 \x03(\v2\x14.annulus.v1.SlotSpanR\x04lost\x12\x17\n" +
-	"\adry_run\x18\a \x01(\bR\x06dryRunB\n" +
+	"\adry_run\x18\a \x01(\bR\x06dryRun\x12\x16\n" +
+	"\x06accept\x18\b \x01(\bR\x06acceptB\n" +
 	"\n" +
 	"\b_stoppedB\x8a\x01\n" +
 	"\x0ecom.annulus.v1B\rRecoveryProtoP\x01Z annulus.invalid/client/annulusv1\xa2\x02\x03AXX\xaa\x02\n" +

@@ -2850,6 +2850,9 @@ pub struct AdoptRingRequest {
     /// External rings: only describe the result, in the response's notes.
     #[prost(bool, tag = "7")]
     pub dry_run: bool,
+    /// Cache rings: adopt even if that empties the cache servers, as `RecoveryStatus.purges` foretells.
+    #[prost(bool, tag = "8")]
+    pub accept: bool,
 }
 /// A change of a durable ring's hash or seed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
