@@ -90,7 +90,7 @@ fn render(login: &Login, tables: &mut [(&Table, &Verdict)]) -> String {
     };
     let mut text = format!(
         "# Drafted by annulus postgres init: {} sharded, {} shared and {} local table(s).\n\
-         # The first {} need your decision. docs/postgres/reference.md explains the keys.\n\
+         # Entries that need your decision: {}, listed first. docs/postgres/reference.md explains the keys.\n\
          database = {}\nuser = \"annulus_mover\"\n{undecided}{}",
         count(0),
         count(1),
