@@ -1,6 +1,10 @@
 //! One node: its storage, its handlers and its start.
 
-use std::{fs::File, os::unix::fs::OpenOptionsExt as _, path::Path};
+use std::{
+    fs::{File, Permissions},
+    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
+    path::Path,
+};
 
 use annulus_shard::{
     BoxError, Bytes, Change, Config, Shard, Slot, Storage, Visitor, client::Client,
@@ -22,10 +26,14 @@ const RECORDS: Slot = Slot(u32::MAX);
 pub struct Disk(Database);
 
 impl Disk {
-    /// Opens the file, or creates it so that only its owner can read it.
+    /// Opens or creates the file, and closes it to other users.
     pub fn open(path: &Path) -> Result<Self> {
         let mut options = File::options();
-        options.append(true).create(true).mode(0o600).open(path)?;
+        let file: File = options.append(true).create(true).mode(0o600).open(path)?;
+        let mode: u32 = file.metadata()?.permissions().mode();
+        if mode & 0o007 != 0 {
+            file.set_permissions(Permissions::from_mode(mode & 0o770))?;
+        }
         let disk = Self(Database::builder().set_cache_size(32 << 20).create(path)?);
         disk.commit(RECORDS, &[])?; // Creates the table.
         Ok(disk)
