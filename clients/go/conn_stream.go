@@ -3,6 +3,7 @@ package annulus
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"slices"
 
@@ -131,7 +132,12 @@ func (s *routedStream) RecvMsg(message any) error {
 	if err := s.wait(); err != nil {
 		return err
 	}
-	return s.stream.RecvMsg(message)
+	err := s.stream.RecvMsg(message)
+	if status.Code(err) != codes.Unavailable || s.request.Idempotent {
+		return err
+	}
+	// The response has begun, so the node may have applied the request.
+	return withStatus(fmt.Errorf("%w: %s", ErrOutcomeUnknown, status.Convert(err).Message()))
 }
 
 func (s *routedStream) Trailer() metadata.MD {
@@ -165,7 +171,7 @@ func (s *openStream) RecvMsg(message any) error {
 		return statusError{cause, status.Code(err)}
 	}
 	// gRPC reports a broken connection as Unavailable, although the node may have applied the requests.
-	if header, _ := s.Header(); len(header) == 0 && status.Code(err) == codes.Unavailable && errors.Is(cause, ErrOutcomeUnknown) {
+	if status.Code(err) == codes.Unavailable && errors.Is(cause, ErrOutcomeUnknown) {
 		return withStatus(cause)
 	}
 	return err

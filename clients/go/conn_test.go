@@ -220,6 +220,25 @@ func TestABrokenStreamOfRequestsHasAnUnknownOutcome(t *testing.T) {
 	}
 }
 
+func TestAResponseThatBreaksOffHasAnUnknownOutcome(t *testing.T) {
+	for _, desc := range []grpc.StreamDesc{{ServerStreams: true}, {ServerStreams: true, ClientStreams: true}} {
+		a := newNode(t, "a", func(stream grpc.ServerStream, _ metadata.MD) error {
+			stream.SendMsg(&annulusv1.Refused{})
+			<-stream.Context().Done()
+			return stream.Context().Err()
+		})
+		_, conn := connect(t, a)
+		stream, err := conn.NewStream(t.Context(), &desc, "/test/Call", annulus.OwnerOf("k"))
+		check(t, err)
+		check(t, stream.SendMsg(&annulusv1.Refused{}))
+		check(t, stream.RecvMsg(new(annulusv1.Refused)))
+		a.server.Stop()
+		if err := stream.RecvMsg(new(annulusv1.Refused)); status.Code(err) != codes.Unknown {
+			t.Errorf("found %v", err)
+		}
+	}
+}
+
 func TestABrokenCallIsRepeatedOnlyIfIdempotent(t *testing.T) {
 	for _, call := range []caller{unary, serverStream} {
 		for _, idempotent := range []bool{false, true} {
