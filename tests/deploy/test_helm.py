@@ -172,13 +172,15 @@ class Installed(ReleaseTest):
         refusals: list[tuple[dict[str, object], str]] = [
             (fewer, "acceptRemoval={annulus-r-a-1}"),
             ({"serverIds": [1]}, "acceptRemoval={annulus-1,annulus-2}"),
-            ({"rings": {"r": None}}, "annulus-r-a-0, annulus-r-a-1, annulus-r-b-0"),
             ({"rings": {"r": {"zones": {"a": 0}}}, **accepted}, "pods annulus-r-a-0"),
             ({**accepted}, "which these values keep"),
         ]
         for values, error in refusals:
             with self.assertRaisesRegex(CommandFailed, re.escape(error)):
                 self.install(CHART, **values)
+        # Without --reuse-values, the whole ring would go.
+        with self.assertRaisesRegex(CommandFailed, "r-a-0, .*r-a-1, .*r-b-0"):
+            run("helm", "upgrade", "annulus", CHART, IMAGE, "--set=insecure=true")
         self.install(CHART, **fewer, **accepted, movers={"s": {"replicas": 1}})
         self.assertEqual(get("statefulset/annulus-r-a")["spec"]["replicas"], 1)
         budgets = [item["spec"] for item in get("poddisruptionbudgets")["items"]]
