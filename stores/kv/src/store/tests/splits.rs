@@ -58,6 +58,13 @@ fn a_split_moves_no_record_and_leaves_the_digests_to_a_read_back() {
 #[test]
 fn dropping_one_half_keeps_the_rows_of_the_others() {
     let (_dir, store, records) = filled();
+    // Records that are in doubt would keep their index rows through a split.
+    let acknowledged = store.update(|batch| {
+        let id = batch.catalog.find(SLOT, Copy::Live).unwrap();
+        let area = batch.touch(id);
+        area.acknowledged = area.held;
+    });
+    acknowledged.unwrap();
     split(&store, 3);
     split(&store, 4);
     store.retain(SESSION, &[Slot(13)]).unwrap();
