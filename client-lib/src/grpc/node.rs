@@ -64,6 +64,12 @@ pub fn deadline(request: &HeaderMap) -> Option<Deadline> {
     timeout(request, TIMEOUT)
 }
 
+/// When the caller of a request that arrives now stops waiting for its response to begin, if it has said so.
+#[must_use]
+pub fn answer_by(request: &HeaderMap) -> Option<Deadline> {
+    deadline(request).or_else(|| timeout(request, headers::WAIT))
+}
+
 /// When the timeout in the header `name` expires, counted from now.
 pub(super) fn timeout(request: &HeaderMap, name: &'static str) -> Option<Deadline> {
     let timeout = request.get(name)?.to_str().ok()?;

@@ -102,10 +102,7 @@ impl Server {
         let _stop_on_drop = stopping.clone().drop_guard();
         let health = Health::new(stopping.clone());
         let node = Arc::downgrade(&self.node);
-        let readiness = move || match node.upgrade().is_some_and(|node| node.awaits_map()) {
-            true => Err("no server has confirmed the map since the start"),
-            false => Ok(()),
-        };
+        let readiness = move || node.upgrade().map_or(Ok(()), |node| node.readiness());
         health.set_ready(readiness());
         health.poll_ready(move || std::future::ready(readiness()));
         if let Some(listener) = self.metrics.take() {
@@ -185,10 +182,11 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         // The layer has refused a malformed key.
         let key = key(request.headers()).unwrap_or_default();
-        let (node, call) = (
+        let (node, mut call) = (
             Arc::clone(&self.node),
             Call::new(&self.node, key.as_deref()),
         );
+        call.deadline = annulus_client::grpc::node::answer_by(request.headers());
         let call = Arc::new(call);
         let response = CALL.scope(Arc::clone(&call), self.service.call(request));
         Box::pin(async move {

@@ -9,6 +9,7 @@ mod history;
 mod memory;
 mod moves;
 mod overload;
+mod readiness;
 mod restores;
 mod rig;
 mod tls;

@@ -48,7 +48,7 @@ async fn an_overloaded_node_refuses_a_call_but_reads_moves_slots_and_lets_a_job_
     let (servers, [a, _b], release) = overloaded().await;
     let [called, of_job] = [0, 2].map(|number| key(Slot(1), number));
     let meanwhile = async {
-        let refused = call_within(&a, Some(&called), "4S").await;
+        let refused = call_within(&a, Some(&called), "2S").await;
         assert_eq!(refused, (Code::Unavailable, true));
         assert_eq!(metric(&a, "annulus_shard_overloaded_accesses_total"), 1);
         assert_eq!(a.get(&key(MOVING, 0)).await.unwrap(), None);
