@@ -1,6 +1,7 @@
 //! Runs an agent behind a gRPC listener, with TLS, health probes, metrics and shutdown.
 
 use std::{
+    any::Any,
     fmt, io,
     net::SocketAddr,
     sync::{Arc, Mutex},
@@ -10,7 +11,7 @@ use std::{
 use annulus_daemon::{HEALTH_SERVICE, Health};
 use annulus_ring::{Endpoint, NameError};
 use annulus_security::Gate;
-use futures::{FutureExt, Stream};
+use futures::{FutureExt, Stream, StreamExt};
 use prometheus_client::{encoding::text, registry::Registry};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -18,7 +19,10 @@ use tokio::{
     task::JoinHandle,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tonic::{service::RoutesBuilder, transport::server::Connected};
+use tonic::{
+    service::RoutesBuilder,
+    transport::server::{Connected, TcpConnectInfo},
+};
 
 use crate::{
     Agent, AgentConfig, AgentError, HandOver, RangeStore,
@@ -158,7 +162,7 @@ impl NodeServer {
     }
 
     /// As [`Self::serve`], on connections from elsewhere, such as a simulated network. Performs no
-    /// TLS handshake, and cannot check who can reach those connections.
+    /// TLS handshake, so it closes TCP connections off loopback unless [`AgentConfig::insecure`] is set.
     pub fn serve_incoming<IO, F>(
         &self,
         incoming: impl Stream<Item = io::Result<IO>> + Send + 'static,
@@ -168,6 +172,17 @@ impl NodeServer {
         IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
         F: Future<Output = Result<(), &'static str>> + Send,
     {
+        let insecure = self.insecure;
+        let incoming = incoming.filter(move |accepted| {
+            let info = accepted.as_ref().ok().map(Connected::connect_info);
+            let address = info.and_then(|info| {
+                let tcp = (&info as &dyn Any).downcast_ref::<TcpConnectInfo>();
+                tcp?.local_addr()
+            });
+            let checked = address.map_or(Ok(()), |address| check_listener(address, None, insecure));
+            let checked = checked.inspect_err(|error| tracing::error!("{error}"));
+            std::future::ready(checked.is_ok())
+        });
         services.routes.add_service(self.health.service());
         services.routes.add_service(self.agent.peer_service());
         let peer = annulus_proto::v1::peer_server::SERVICE_NAME;
