@@ -16,7 +16,7 @@ const KV_ONLY: &str = "engine memory ease_copies shadow_reads replicate_delay_ms
 const REDIS_ONLY: &str = "server server_ca server_cert server_key service keep_on_restart";
 const GATEWAY_ONLY: &str = "ring databases password_file listen_cert listen_key listen_ca server_url \
     server_ca server_cert server_key cache_dir near_cache strict_multi strict_scripts request_timeout \
-    max_clients max_message max_buffers no_hot_keys";
+    symfony_tags max_clients max_message max_buffers no_hot_keys";
 const AGENT_ONLY: &str = "service health hooks hook_timeout drain_on_exit";
 const JOIN: &str = "join operator_cert operator_key";
 const STOP: &str = "stop_timeout restart_window";
