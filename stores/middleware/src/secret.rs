@@ -50,7 +50,9 @@ impl Secrets {
     pub fn sent(&self) -> Result<Option<HeaderValue>, InvalidHeaderValue> {
         let first = self.listed.first().map(Vec::as_slice);
         let mut value = first.map(HeaderValue::from_bytes).transpose()?;
-        value.iter_mut().for_each(|one| one.set_sensitive(true));
+        if let Some(header) = &mut value {
+            header.set_sensitive(true);
+        }
         Ok(value)
     }
 
