@@ -4,8 +4,7 @@
 use crate::{Connection, Error, Problem, TablesFile, notices::listing};
 
 const UNLISTED: &str = include_str!("../../sql/unlisted.sql");
-const FIX: &str =
-    "list each as a [[table]] to move its rows, or as a [[reference]] or [[local]] to leave them; \
+const FIX: &str = "list each as a [[table]] to move its rows, or as a [[reference]] or [[local]] to leave them; \
      a schema goes in the key `schema`";
 
 /// Names every unlisted table, and the first undecided one. It never uses a cached answer.
