@@ -267,7 +267,7 @@ fn old_store(world: &mut World<'_>, random: &mut Rng) -> Outcome {
 fn old_directory(world: &mut World<'_>, random: &mut Rng) -> Outcome {
     let (client, nodes) = miss_writes(world, random)?;
     world.back_up();
-    restore_owner(world, random, &client, nodes)
+    restore_owner(world, random, &client, nodes, "restored")
 }
 
 fn old_term(world: &mut World<'_>, random: &mut Rng) -> Outcome {
@@ -281,7 +281,8 @@ fn old_term(world: &mut World<'_>, random: &mut Rng) -> Outcome {
     let mut others = replicas(world);
     others.retain(|node| *node != former);
     let [owner, third] = others.try_into().map_err(|_| "VACUOUS: too few replicas")?;
-    restore_owner(world, random, &client, [owner, former, third])
+    // The emptied owner can open a slot cold, and that report then replaces the one of its restore.
+    restore_owner(world, random, &client, [owner, former, third], "")
 }
 
 /// Restores the owner's backup while the only other replica with its later writes is down.
@@ -290,6 +291,7 @@ fn restore_owner(
     random: &mut Rng,
     client: &Client,
     [owner, outdated, third]: [String; 3],
+    report: &'static str,
 ) -> Outcome {
     client.run(world, Task::Write)?;
     client.run(world, Task::Write)?;
@@ -301,7 +303,7 @@ fn restore_owner(
     // Reads may return old values until these writes, which must win over those that only the third replica has.
     client.run(world, Task::Write)?;
     start(world, random, &third);
-    expect_loss(world, vec![owner.clone()], "restored")?;
+    expect_loss(world, vec![owner.clone()], report)?;
     kill(world, random, &owner);
     client.run(world, Task::ExpectAll)
 }
