@@ -37,12 +37,10 @@ pub(crate) async fn sample(shared: Arc<Shared>) {
         let is_member = shared.guard.view().own.is_some();
         let samples_sizes = is_member && shared.directive.borrow().samples_sizes;
         let measure = move || {
+            let counted = (!is_member).then(|| store.foreign_keys().ok());
             let usage = store.usage();
-            let foreign_keys = if is_member {
-                Some(usage.map_or(0, |usage| usage.unserved_keys))
-            } else {
-                store.foreign_keys().ok()
-            };
+            let foreign_keys =
+                counted.unwrap_or(Some(usage.map_or(0, |usage| usage.unserved_keys)));
             let sizes = samples_sizes.then(|| store.sample_sizes()).flatten();
             (usage, store.held(), foreign_keys, sizes)
         };
