@@ -1,6 +1,9 @@
 //! The handle through which a service reaches its storage.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::{Arc, Weak},
+};
 
 use annulus_client::{Client, Dial, grpc::ForwardLayer};
 use annulus_ring::Slot;
@@ -11,7 +14,7 @@ use tokio::{sync::oneshot, task::spawn_blocking};
 
 use crate::{
     BoxError, Config, Error, Server, StartError, Storage,
-    node::{Access, CALL, Call, Node},
+    node::{Access, CALL, Node, Origin},
     records::Records,
 };
 
@@ -20,8 +23,7 @@ pub struct Shard<S> {
     storage: Arc<S>,
     node: Arc<Node>,
     layer: ForwardLayer,
-    /// The call whose handler made this clone, and for which its writes count on any task.
-    origin: Option<Arc<Call>>,
+    origin: Origin,
 }
 
 impl<S: Storage> Shard<S> {
@@ -57,7 +59,7 @@ impl<S: Storage> Shard<S> {
             layer: ForwardLayer::new(client, name, node.clone()),
             storage,
             node,
-            origin: None,
+            origin: Origin::Call(Weak::new()),
         })
     }
 
@@ -93,8 +95,20 @@ impl<S: Storage> Shard<S> {
             .into_iter()
             .map(|key| Bytes::copy_from_slice(key.as_ref()))
             .collect();
-        let access = self.node.admit_write(keys, self.origin.as_deref());
+        let access = self.node.admit_write(keys, &self.origin);
         self.run(access.await?, write).await
+    }
+
+    /// A handle for a background job, whose writes belong to no call. Do not use it for a handler's work.
+    ///
+    /// Through another handle, a write outside a handler's task may be that of a running call, which then ends as
+    /// `UNKNOWN` instead of being repeated.
+    #[must_use]
+    pub fn background(&self) -> Self {
+        Self {
+            origin: Origin::Background,
+            ..self.clone()
+        }
     }
 
     /// The slots that this node serves now, in ascending order. Its storage can also have rows of others, which are
@@ -159,9 +173,8 @@ impl<S> Clone for Shard<S> {
             node: Arc::clone(&self.node),
             layer: self.layer.clone(),
             origin: CALL
-                .try_with(Arc::clone)
-                .ok()
-                .or_else(|| self.origin.clone()),
+                .try_with(Arc::downgrade)
+                .map_or_else(|_| self.origin.clone(), Origin::Call),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -26,8 +26,8 @@ tokio::task_local! {
 
 /// What a request has done so far.
 ///
-/// A write outside any handler's own task is *detached*. It may belong to a task that this handler has spawned, so
-/// it counts for the request if it is to the request's slot, or through a `Shard` that the handler has cloned.
+/// A write outside any handler's own task is *detached*, unless it is a background job's. It may belong to a task
+/// that this handler has spawned, so it counts for the request unless it is to another slot and another request's.
 pub(crate) struct Call {
     /// The slot of its routing key.
     routed: Option<Slot>,
@@ -35,6 +35,15 @@ pub(crate) struct Call {
     has_written: AtomicBool,
     /// The detached writes before it arrived.
     detached_before: u64,
+}
+
+/// For whom a `Shard` writes outside a handler's own task.
+#[derive(Clone)]
+pub(crate) enum Origin {
+    /// The request whose handler has made this clone. If there is none or it has ended, a write may be any request's.
+    Call(Weak<Call>),
+    /// No request.
+    Background,
 }
 
 /// The running accesses of one slot.
@@ -74,13 +83,13 @@ impl Live {
             .flat_map(|slot| &slot.writing)
     }
 
-    /// Those to `slot`, or without one those to any slot.
+    /// Those that count for a request to `slot`.
     fn detached_writes(&self, slot: Option<Slot>) -> u64 {
         let Some(slot) = slot else {
             return self.detached_writes;
         };
         let activity = self.activity.get(&slot);
-        activity.map_or(0, |activity| activity.detached_writes)
+        activity.map_or(0, |activity| activity.detached_writes) + self.unclaimed_writes
     }
 }
 
@@ -112,11 +121,11 @@ fn wait_limit() -> Option<Duration> {
 }
 
 impl Node {
-    /// Waits for earlier writes of `keys` and for room, and admits a write of them. It also counts for `origin`.
+    /// Waits for earlier writes of `keys` and for room, and admits a write of them.
     pub(crate) async fn admit_write(
         self: &Arc<Self>,
         mut keys: Vec<Bytes>,
-        origin: Option<&Call>,
+        origin: &Origin,
     ) -> Result<Access, Error> {
         keys.sort_unstable();
         keys.dedup();
@@ -125,10 +134,26 @@ impl Node {
         let turn = self.writes.enter(locks, wait_limit()).await;
         let (locked, room) = turn.ok_or_else(|| self.overloaded())?;
         let access = self.admit(slot, keys, Some(locked), room)?;
-        if let Some(call) = origin {
-            call.has_written.store(true, Ordering::Relaxed);
-        }
+        self.count_write(slot, origin);
         Ok(access)
+    }
+
+    /// Keeps every request that may have caused a write from being repeated.
+    fn count_write(&self, slot: Slot, origin: &Origin) {
+        let note = |call: &Arc<Call>| call.has_written.store(true, Ordering::Relaxed);
+        if CALL.try_with(note).is_ok() {
+            return;
+        }
+        let Origin::Call(call) = origin else {
+            return;
+        };
+        let mut live = self.live();
+        live.activity.entry(slot).or_default().detached_writes += 1;
+        live.detached_writes += 1;
+        match call.upgrade() {
+            Some(call) => note(&call),
+            None => live.unclaimed_writes += 1,
+        }
     }
 
     pub(crate) async fn admit_read(self: &Arc<Self>, slot: Slot) -> Result<Access, Error> {
@@ -174,11 +199,6 @@ impl Node {
         let activity = live.activity.entry(slot).or_default();
         activity.running += 1;
         activity.writing.extend(written.iter().cloned());
-        let note = |call: &Arc<Call>| call.has_written.store(true, Ordering::Relaxed);
-        if !written.is_empty() && CALL.try_with(note).is_err() {
-            activity.detached_writes += 1;
-            live.detached_writes += 1;
-        }
         Ok(Access {
             node: Arc::clone(self),
             slot,

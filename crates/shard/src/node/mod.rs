@@ -34,7 +34,7 @@ use tokio::{
 use tracing::{error, warn};
 
 pub(crate) use self::{
-    access::{Access, CALL, Call},
+    access::{Access, CALL, Call, Origin},
     order::Order,
     service::{MAX_MESSAGE_BYTES, Service},
     tracking::Tracker,
@@ -85,6 +85,8 @@ pub(crate) struct Live {
     unconfirmed: HashSet<Slot>,
     /// See [`Call`].
     detached_writes: u64,
+    /// Those of them that are no running request's [own](Origin::Call).
+    unclaimed_writes: u64,
 }
 
 impl Node {
@@ -107,6 +109,7 @@ impl Node {
             fenced_rows: FencedRows::default(),
             activity: HashMap::new(),
             detached_writes: 0,
+            unclaimed_writes: 0,
         };
         Self {
             storage,

@@ -4,7 +4,7 @@ use std::{ops::ControlFlow, sync::Arc};
 
 use tonic::Status;
 
-use super::Node;
+use super::{Node, Origin};
 use crate::{
     Error,
     error::storage_failed,
@@ -54,7 +54,10 @@ impl Node {
     ) -> Result<Reply, Status> {
         let wire::Row { key, value } = request.row.unwrap_or_default();
         let access = match request.is_write {
-            true => self.admit_write(vec![key.clone()], None).await,
+            true => {
+                self.admit_write(vec![key.clone()], &Origin::Background)
+                    .await
+            }
             false => match self.slot_of(&[&key]) {
                 Ok(slot) => self.admit_read(slot).await,
                 Err(error) => Err(error),

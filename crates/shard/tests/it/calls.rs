@@ -1,6 +1,9 @@
 //! What a caller sees when its handler's `read` or `write` is refused.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use annulus_shard::{
     Error, MAX_KEY_BYTES, Shard, Slot,
@@ -8,6 +11,7 @@ use annulus_shard::{
     mover::TaskKind::{Activate, Fence},
 };
 use http::{Request, Response};
+use tokio::sync::Notify;
 use tonic::{Code, Status, body::Body, metadata::MetadataValue, transport::Endpoint};
 use tower::ServiceExt as _;
 
@@ -100,8 +104,8 @@ async fn a_handler_cannot_report_unavailable_after_it_has_written() {
 }
 
 #[tokio::test]
-async fn a_write_in_a_spawned_task_counts_for_its_call_even_without_a_routing_key() {
-    for routing_key in [Some(key(MOVING, 0)), None] {
+async fn a_write_in_a_spawned_task_counts_for_its_call_whatever_its_routing_key() {
+    for routing_key in [Some(key(MOVING, 0)), Some(key(Slot(1), 0)), None] {
         let (servers, [mut a, _b]) = ring().await;
         // The handler makes no clone, as if its tasks shared one in an `Arc`.
         serve(&mut a, &servers, |shard, _| async move {
@@ -118,20 +122,44 @@ async fn a_write_in_a_spawned_task_counts_for_its_call_even_without_a_routing_ke
 }
 
 #[tokio::test]
-async fn a_write_to_another_slot_counts_for_a_call_only_through_its_handlers_clone() {
-    let ((servers, [mut a, _b]), other) = (ring().await, key(Slot(1), 0));
-    serve(&mut a, &servers, |job, _| async move {
-        tokio::spawn(write(job)).await.unwrap()?;
-        Err(Status::unavailable("another service is down"))
-    })
-    .await;
-    assert_eq!(call(&a, Some(&other)).await, (Code::Unavailable, false));
+async fn a_background_jobs_write_counts_for_no_call() {
+    let (servers, [mut a, _b]) = ring().await;
     serve(&mut a, &servers, |shard, _| async move {
-        tokio::spawn(write(shard.clone())).await.unwrap()?;
+        tokio::spawn(write(shard.background())).await.unwrap()?;
         Err(Status::unavailable("another service is down"))
     })
     .await;
-    assert_eq!(call(&a, Some(&other)).await, (Code::Unknown, false));
+    for routing_key in [Some(key(MOVING, 0)), Some(key(Slot(1), 0)), None] {
+        let ended = call(&a, routing_key.as_deref()).await;
+        assert_eq!(ended, (Code::Unavailable, false), "{routing_key:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_write_through_a_handlers_clone_counts_for_its_call_but_not_for_those_of_other_slots() {
+    static HAS_BEGUN: Notify = Notify::const_new();
+    static HAS_WRITTEN: Notify = Notify::const_new();
+    static IS_FIRST: AtomicBool = AtomicBool::new(true);
+    let ((servers, [mut a, _b]), other) = (ring().await, key(Slot(1), 0));
+    serve(&mut a, &servers, |shard, _| async move {
+        if IS_FIRST.swap(false, Ordering::SeqCst) {
+            HAS_BEGUN.notify_one();
+            HAS_WRITTEN.notified().await;
+        } else {
+            tokio::spawn(write(shard.clone())).await.unwrap()?;
+            HAS_WRITTEN.notify_one();
+        }
+        Err(Status::unavailable("another service is down"))
+    })
+    .await;
+    let writer = async {
+        HAS_BEGUN.notified().await;
+        call(&a, Some(&other)).await
+    };
+    assert_eq!(
+        tokio::join!(call(&a, Some(&other)), writer),
+        ((Code::Unavailable, false), (Code::Unknown, false))
+    );
 }
 
 #[tokio::test]
