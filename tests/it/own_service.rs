@@ -257,6 +257,21 @@ async fn a_restored_node_serves_no_old_rows_of_slots_that_left_and_returned_even
     assert_eq!(until(STARTUP_TIMEOUT, "the counter", served).await, 1);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long(external): waits for an audit to time out"]
+async fn a_node_that_hangs_is_an_outage() {
+    let rig = Rig::start("--slot-bits 4").await;
+    rig.nodes["n1"].process.pause();
+    reports(&rig, "no mover can connect to n1").await;
+    rig.nodes["n1"].process.resume();
+    until(STARTUP_TIMEOUT, "the end of the outage", || async {
+        let ran = rig.cluster.annulus(&["check"]).await;
+        let has_ended = !ran.stdout.contains("owner_unreachable");
+        has_ended.then_some(()).ok_or(ran.stdout)
+    })
+    .await;
+}
+
 async fn reports(rig: &Rig, finding: &str) {
     until(STARTUP_TIMEOUT, finding, || async {
         let ran = rig.cluster.annulus(&["check"]).await;

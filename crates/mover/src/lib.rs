@@ -24,6 +24,9 @@ pub trait Perform: Send + Sync {
     /// Whether a [`Mover`] calls [`Self::audit_report`], every 5 s.
     const AUDITS: bool = false;
 
+    /// Whether the audits fill [`AuditReport::unreachable`]. They, and not an open port, then show that a store runs.
+    const PROBES: bool = false;
+
     /// Performs one task. Several run concurrently, so this must not block its thread.
     ///
     /// The caller drops the future to interrupt the work, which must then stop soon.
@@ -59,7 +62,7 @@ pub trait Perform: Send + Sync {
         async {
             AuditReport {
                 findings: self.audit(audit).await,
-                notices: Vec::new(),
+                ..AuditReport::default()
             }
         }
     }

@@ -130,7 +130,7 @@ impl Daemon {
     }
 
     /// Performs tasks until a signal arrives, or runs the survey that the flags ask for.
-    pub async fn run(self, mut closing: Closing, performer: impl Perform) -> Result {
+    pub async fn run<P: Perform>(self, mut closing: Closing, performer: P) -> Result {
         let (global, ring) = (&self.global, &self.config.ring);
         if self.args.survey.is_requested() {
             let survey = survey::run(global, ring, &self.args.survey, &performer);
@@ -146,7 +146,7 @@ impl Daemon {
         if let Some(watcher) = watcher.clone().filter(|_| self.probes_stores()) {
             health.spawn(
                 "store probes",
-                stores::monitor(watcher, admin, &mut registry),
+                stores::monitor(watcher, admin, P::PROBES, &mut registry),
             );
         }
         if let Some(address) = self.args.metrics {

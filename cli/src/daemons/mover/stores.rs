@@ -25,9 +25,11 @@ const CONCURRENT_PROBES: usize = 64;
 type Labels = [(&'static str, String); 2];
 
 /// Registers the gauge, and returns the endless task that updates it and sends the results to the leader.
+/// If the mover's audits probe the stores too, it sends only failures, because a store that hangs keeps its port open.
 pub fn monitor(
     client: Client,
     admin: AdminClient,
+    audits_probe: bool,
     registry: &mut Registry,
 ) -> impl Future<Output = ()> + use<> {
     let gauges = Family::<Labels, Gauge>::default();
@@ -38,7 +40,7 @@ pub fn monitor(
         drop(client.ready(INTERVAL).await);
         loop {
             let probes = stream::iter(owners(&client)).map(probe);
-            let results: Vec<_> = probes.buffer_unordered(CONCURRENT_PROBES).collect().await;
+            let mut results: Vec<_> = probes.buffer_unordered(CONCURRENT_PROBES).collect().await;
             gauges.clear();
             for result in &results {
                 let labels = [
@@ -49,6 +51,7 @@ pub fn monitor(
                     .get_or_create(&labels)
                     .set(result.error.is_none().into());
             }
+            results.retain(|result| !audits_probe || result.error.is_some());
             let failed = results.iter().filter(|result| result.error.is_some());
             let failed = failed.map(|result| result.node.clone()).collect();
             let request = v1::AuditStoresRequest {

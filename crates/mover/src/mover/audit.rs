@@ -8,7 +8,7 @@ use tracing::warn;
 
 use super::{Mover, RETRY_DELAY};
 use crate::{
-    Perform, Task,
+    Member, Perform, Task,
     task::{MAX_TEXT_BYTES, one_line},
 };
 
@@ -44,22 +44,25 @@ pub struct AuditReport {
     pub findings: Vec<Finding>,
     /// Advice that `annulus check` shows without changing its exit code. The servers keep 100, of 1,024 bytes each.
     pub notices: Vec<String>,
+    /// The owners that did not answer, whose slots count as unavailable. Needs [`Perform::PROBES`].
+    pub unreachable: Vec<String>,
 }
 
 impl<P: Perform> Mover<P> {
     pub(super) async fn audit_stores(&self) -> Infallible {
+        let mover_id = self.admin.request_id();
         loop {
             while !self.metrics.is_connected() {
                 sleep(RETRY_DELAY).await;
             }
-            if let Err(error) = self.audit_once().await {
+            if let Err(error) = self.audit_once(&mover_id).await {
                 warn!(%error, "cannot audit the stores");
             }
             sleep(AUDIT_INTERVAL).await;
         }
     }
 
-    async fn audit_once(&self) -> Result<(), Box<dyn Error + Send + Sync>> {
+    async fn audit_once(&self, mover_id: &[u8]) -> Result<(), Box<dyn Error + Send + Sync>> {
         let mut request = v1::AuditStoresRequest {
             ring: self.config.ring.to_string(),
             ..Default::default()
@@ -73,6 +76,18 @@ impl<P: Perform> Mover<P> {
         let report = self.performer.audit_report(&audit).await;
         let notices = report.notices.iter().take(MAX_NOTICES);
         request.notices = notices.map(|it| one_line(it, MAX_TEXT_BYTES)).collect();
+        let probe = |member: &Member| v1::store_probes::Probe {
+            node: member.node.clone(),
+            address: member.address.clone(),
+            error: report
+                .unreachable
+                .contains(&member.node)
+                .then(|| "no answer to the audit".to_owned()),
+        };
+        request.probes = P::PROBES.then(|| v1::StoreProbes {
+            mover_id: mover_id.to_vec().into(),
+            results: audit.map.members.iter().map(probe).collect(),
+        });
         for one in report.findings {
             request.findings.push(v1::audit_stores_request::Finding {
                 node: one.node,

@@ -18,7 +18,12 @@ use crate::{
 
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(mover: &ShardMover, audit: &Audit) -> Vec<Finding> {
+/// Adds the owners that do not answer to `unreachable`.
+pub(super) async fn run(
+    mover: &ShardMover,
+    audit: &Audit,
+    unreachable: &mut Vec<String>,
+) -> Vec<Finding> {
     let map = &audit.map;
     if let Err(error) = expect_one_replica(map) {
         // `members` has no node, because none can be activated.
@@ -45,7 +50,10 @@ pub(super) async fn run(mover: &ShardMover, audit: &Audit) -> Vec<Finding> {
             Ok(records) => nodes.push((member, records)),
             // A joining node may not run yet, and its moves report that.
             Err(_) if owned_slots(audit, member).is_empty() => {}
-            Err(error) => findings.push(finding(member, false, error.message)),
+            Err(error) => {
+                unreachable.push(member.node.clone());
+                findings.push(finding(member, false, error.message));
+            }
         }
     }
     let newest = nodes

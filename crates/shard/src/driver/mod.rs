@@ -8,8 +8,8 @@ use std::{sync::Mutex, time::Duration};
 
 use annulus_client::{Channels, Dial};
 use annulus_mover::{
-    Audit, Finding, Member, Origin, Output, Perform, StoreSize, SurveyEntry, Task, TaskError,
-    TaskKind, Token,
+    Audit, AuditReport, Finding, Member, Origin, Output, Perform, StoreSize, SurveyEntry, Task,
+    TaskError, TaskKind, Token,
 };
 use futures::{StreamExt as _, stream};
 use tokio::time::timeout;
@@ -190,6 +190,7 @@ impl ShardMover {
 
 impl Perform for ShardMover {
     const AUDITS: bool = true;
+    const PROBES: bool = true;
 
     async fn perform(&self, task: &Task) -> Result<Output, TaskError> {
         expect_one_replica(task)?;
@@ -236,7 +237,13 @@ impl Perform for ShardMover {
     }
 
     async fn audit(&self, audit: &Audit) -> Vec<Finding> {
-        audit::run(self, audit).await
+        self.audit_report(audit).await.findings
+    }
+
+    async fn audit_report(&self, audit: &Audit) -> AuditReport {
+        let mut report = AuditReport::default();
+        report.findings = audit::run(self, audit, &mut report.unreachable).await;
+        report
     }
 }
 
