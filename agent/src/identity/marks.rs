@@ -56,7 +56,7 @@ pub(crate) struct Marks {
     /// Whether an agent that repairs a cache's replicas has run on this directory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub repairs_cache: bool,
-    /// Whether a peer has shown that this cache's directory was restored, and its store has yet to be emptied.
+    /// Whether a mark has shown that this cache's directory was restored, and its store has yet to be emptied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_restored_cache: bool,
     /// Whether each replica has matched its owner's since a release before 0.7.0 used this directory.

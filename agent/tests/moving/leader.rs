@@ -41,6 +41,8 @@ pub struct Reported {
     pub retained: BTreeMap<u64, Vec<u32>>,
     pub hellos: Vec<v1::Hello>,
     pub renewals: u64,
+    /// The highest mark in its heartbeats.
+    pub mark: u64,
     /// How often the node called `ConfirmPermit`.
     pub permits_asked: u64,
 }
@@ -73,6 +75,8 @@ pub struct Script {
     pub rejects_only: Option<&'static str>,
     /// Whether each welcome says that the node replaces a lost directory.
     pub rebuilds: bool,
+    /// Whether each welcome has the node's highest mark.
+    pub returns_marks: bool,
     /// The members that are marked down.
     pub down: Vec<&'static str>,
     pub marked_down: Vec<v1::MarkedDown>,
@@ -148,6 +152,7 @@ impl Leader {
             rejects: None,
             rejects_only: None,
             rebuilds: false,
+            returns_marks: false,
             down: Vec::new(),
             marked_down: Vec::new(),
             generation: 1,
@@ -508,13 +513,15 @@ impl link_server::Link for Service {
                 .unwrap();
             return Ok(Response::new(Box::pin(stream)));
         }
+        let returns_marks = leader.script().returns_marks;
+        let mark = returns_marks.then(|| leader.reported(&node).mark);
         let welcome = to_agent::Message::Welcome(v1::Welcome {
             rebuild: leader.script().rebuilds,
             feature_level: annulus_ring::FeatureLevel::NEWEST.0,
             cluster_id: Bytes::copy_from_slice(&CLUSTER.to_be_bytes()),
             incarnation,
             discard,
-            mark: 0,
+            mark: mark.unwrap_or(0),
         });
         send.send(out(welcome)).await.unwrap();
         let mut changed = leader.changed.subscribe();
@@ -564,6 +571,7 @@ impl link_server::Link for Service {
                                 leader.reports.send_modify(|all| {
                                     let reported = all.entry(node.clone()).or_default();
                                     reported.renewals += 1;
+                                    reported.mark = reported.mark.max(renew.mark);
                                     reported.slot_loads.extend(renew.slot_load.clone());
                                     if let Some(load) = &renew.load {
                                         reported.load = load.clone();

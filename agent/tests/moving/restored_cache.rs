@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use crate::{
     SLOT,
     cache::terms,
+    leader::Reported,
     lost_store::{close, start},
     node::live,
     ring::{Ring, eventually},
@@ -49,4 +50,17 @@ async fn a_node_that_learns_of_its_restore_late_fails_and_restarts_empty() {
     start(&mut ring, peer).await;
     eventually("a failure", || ring.node("a").agent.failure().is_some()).await;
     assert!(!restart(&mut ring, false).await, "NO-RESURRECTION");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_reveals_a_restore_while_no_peer_answers() {
+    let mut ring = cache().await;
+    ring.leader.script().returns_marks = true;
+    let _peer = close(&mut ring, "b").await;
+    // The ring began as a durable one, so wait for a mark from after the jump of a start.
+    let before = ring.leader.reported("a").mark;
+    assert!(restart(&mut ring, false).await);
+    let is_later = |reported: &Reported| reported.mark > before + 1_000;
+    ring.leader.until("a", "a mark", is_later).await;
+    assert!(!restart(&mut ring, true).await, "NO-RESURRECTION");
 }

@@ -94,3 +94,16 @@ async fn a_restarted_node_waits_for_a_peer_or_for_an_operator() {
     start(&mut ring, peer).await;
     eventually("trust", || ring.node("a").guard.is_trusted(SLOT)).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_reveals_the_restore_of_the_only_member() {
+    let mut ring = Ring::bootstrapped_with(&["a"], &["a"], 2, None).await;
+    ring.leader.script().returns_marks = true;
+    let has_mark = |reported: &Reported| reported.mark > 0;
+    ring.leader.until("a", "a mark", has_mark).await;
+    let closed = close(&mut ring, "a").await;
+    // Such a directory accounts for no mark but its own since the start.
+    std::fs::remove_file(closed.dir.path().join("marks")).unwrap();
+    start(&mut ring, closed).await;
+    stops_until_accepted(&ring, "restored from an older copy").await;
+}

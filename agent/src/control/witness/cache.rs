@@ -1,7 +1,7 @@
 //! Finds a cache's directory that may hold old values: a restored one, or one from a release without repairs.
 //!
-//! A starting node asks its peers for their marks, but waits only briefly. It can empty its store only before it
-//! serves, so it fails if a peer reveals a restore later.
+//! A starting node checks the leader's mark, and asks its peers for theirs, but waits only briefly. It can empty its
+//! store only before it serves, so it fails if a mark reveals a restore later.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -10,14 +10,19 @@ use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use super::{CALL_TIMEOUT, MARK_INTERVAL, PROOF_WAIT, PeerState, Rotation, ask, peers};
+use super::{
+    CALL_TIMEOUT, MARK_INTERVAL, PROOF_WAIT, PeerState, Rotation, ask, leader, peers,
+    verdict::Evidence,
+};
 use crate::{
     context::Shared,
     guard::{EpochGuard, NodeView, trust::shared_slots},
 };
 
-/// Whether the directory is known to be restored, or a peer now says so. The guard need not have `view` yet.
+/// Whether the directory is known to be restored, or the leader or a peer now says so. The guard need not have
+/// `view` yet.
 pub(super) async fn is_restored(shared: &Arc<Shared>, view: &NodeView) -> bool {
+    exchange_with_leader(shared, None);
     let is_new = shared.restart.get().is_sole_user;
     if !is_new && !shared.marks.get().is_restored_cache {
         let view = &Arc::new(view.clone());
@@ -41,14 +46,14 @@ pub(crate) async fn watch_cache(shared: Arc<Shared>) -> Option<String> {
     let message =
         "the data directory was restored from an older copy, and may have served old values";
     shared.guard.report_reset(message, true, None);
-    // If this fails, the next process has to hear it from the peer again.
+    // If this fails, the next process has to hear of the mark again.
     drop(shared.save_marks().await);
     Some(format!(
         "{message}; start the node again, and it empties its store"
     ))
 }
 
-/// Exchanges marks while this node is a member of a cache whose replicas the agent repairs. Returns if a peer
+/// Exchanges marks while this node is a member of a cache whose replicas the agent repairs. Returns if one
 /// reveals a restore.
 async fn exchange_marks(shared: &Arc<Shared>) {
     let is_repaired = |guard: &EpochGuard| guard.trust().repairs_cache;
@@ -65,6 +70,10 @@ async fn exchange_marks(shared: &Arc<Shared>) {
         let view = super::membership_if(shared, is_repaired).await;
         (shared.marks.get().peers).retain(|node, _| view.endpoint(node).is_some());
         let mark = shared.save_marks().await.ok();
+        exchange_with_leader(shared, mark);
+        if shared.marks.get().is_restored_cache {
+            return;
+        }
         let states = Vec::from_iter(peers(&view).map(|peer| PeerState {
             availability: peer.availability,
             is_failing: false,
@@ -109,13 +118,23 @@ async fn exchange(
     let call = ask::call(shared, view.clone(), client, node, mark, Vec::new());
     let answer = timeout(CALL_TIMEOUT.0, call).await;
     if let Some(evidence) = answer.map_err(|late| late.to_string())?? {
-        debug!(
-            reason = evidence.reason,
-            "the data directory is an older copy"
-        );
-        let mut marks = shared.marks.get();
-        marks.cover(evidence.mark);
-        marks.is_restored_cache = true;
+        record_restore(shared, &evidence);
     }
     Ok(())
+}
+
+fn exchange_with_leader(shared: &Shared, mark: Option<u64>) {
+    if let Some(evidence) = leader::exchange(shared, mark.unwrap_or(0)) {
+        record_restore(shared, &evidence);
+    }
+}
+
+fn record_restore(shared: &Shared, evidence: &Evidence) {
+    debug!(
+        reason = evidence.reason,
+        "the data directory is an older copy"
+    );
+    let mut marks = shared.marks.get();
+    marks.cover(evidence.mark);
+    marks.is_restored_cache = true;
 }

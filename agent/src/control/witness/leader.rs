@@ -1,8 +1,6 @@
 //! Exchanges marks with the leader, which outlives a restore of all the nodes at once.
 
-use std::sync::Arc;
-
-use super::verdict::{self, Evidence};
+use super::verdict::Evidence;
 use crate::context::Shared;
 
 /// Notes the mark that a new control stream's leader holds. That leader gets no mark until it is checked.
@@ -17,16 +15,16 @@ pub(super) fn unrecorded_proof(shared: &Shared) -> Option<u64> {
     (!shared.marks.get().accounts_for(mark)).then_some(mark)
 }
 
-/// Records a restore that the leader's mark proves. If there is none, heartbeats carry `own` from now on.
-pub(super) async fn exchange(shared: &Arc<Shared>, own: u64) {
+/// Has heartbeats carry the durable mark `own` from now on, unless the leader's mark proves a restore.
+pub(super) fn exchange(shared: &Shared, own: u64) -> Option<Evidence> {
     let checked: u64 = shared.restart.get().leaders_mark;
     if let Some(mark) = unrecorded_proof(shared) {
         let reason: String = "the leader has seen a later state of it".to_owned();
-        verdict::record_as_old(shared, Evidence { mark, reason }).await;
-        return;
+        return Some(Evidence { mark, reason });
     }
     let mut restart = shared.restart.get();
     if restart.leaders_mark == checked {
         restart.mark_for_leader = own;
     }
+    None
 }

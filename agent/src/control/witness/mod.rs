@@ -150,7 +150,9 @@ impl<'a> Round<'a> {
         let mut calls = FuturesUnordered::new();
         let mut next = Instant::now();
         while shared.guard.trust().round == self.number {
-            leader::exchange(shared, self.mark_to_send(marks)).await;
+            if let Some(evidence) = leader::exchange(shared, self.mark_to_send(marks)) {
+                verdict::record_as_old(shared, evidence).await;
+            }
             let view = shared.guard.view();
             if Instant::now() >= next {
                 for peer in self.next_peers(&view) {

@@ -51,7 +51,9 @@ pub enum Scenario {
     Reported,
     /// A replica misses writes, and the owner's store is replaced by an older copy while the third is down.
     OldStore,
-    /// The same with the owner's whole directory.
+    /// The same with the owner's whole directory, whose later state only the leader remembers.
+    OldDirectoryKnownToLeader,
+    /// The same after a restart of the leader.
     OldDirectory,
     /// The same with a directory from before the node became the owner.
     OldTerm,
@@ -74,6 +76,7 @@ impl Scenario {
             Self::OldDirectory,
             Self::OldTerm,
             Self::Dropped,
+            Self::OldDirectoryKnownToLeader,
         ];
         all[seed as usize % all.len()]
     }
@@ -107,6 +110,12 @@ pub fn run(seed: u64, scenario: Scenario, record: Record) -> Run {
         Scenario::Reported => ("refill", (3, 1), either, reported),
         Scenario::Dropped => ("drain after dropped writes", (3, 1), true, dropped::drain),
         Scenario::OldStore => ("restored cache store", (3, 2), either, old_store),
+        Scenario::OldDirectoryKnownToLeader => (
+            "restored cache directory that the leader reveals",
+            (3, 2),
+            either,
+            old_directory_known_to_leader,
+        ),
         Scenario::OldDirectory => ("restored cache directory", (3, 2), either, old_directory),
         Scenario::OldTerm => ("cache directory of an old term", (3, 2), either, old_term),
     };
@@ -264,6 +273,19 @@ fn old_store(world: &mut World<'_>, random: &mut Rng) -> Outcome {
     expect_loss(world, vec![owner], "")
 }
 
+fn old_directory_known_to_leader(world: &mut World<'_>, random: &mut Rng) -> Outcome {
+    let (client, [owner, outdated, third]) = miss_writes(world, random)?;
+    world.back_up();
+    client.run(world, Task::Write)?;
+    run_for(world, MARK_EXCHANGE)?;
+    kill(world, random, &third);
+    world.begin(&Fault::OldDirectory(owner.clone()), random);
+    start(world, random, &owner);
+    start(world, random, &outdated);
+    client.run(world, Task::ExpectNoOld)?;
+    expect_loss(world, vec![owner], "")
+}
+
 fn old_directory(world: &mut World<'_>, random: &mut Rng) -> Outcome {
     let (client, nodes) = miss_writes(world, random)?;
     world.back_up();
@@ -298,6 +320,10 @@ fn restore_owner(
     run_for(world, MARK_EXCHANGE)?;
     kill(world, random, &third);
     world.begin(&Fault::OldDirectory(owner.clone()), random);
+    // The leader would reveal the restore, but forgets its marks in a restart.
+    let server = world.servers[0].host.clone();
+    kill(world, random, &server);
+    start(world, random, &server);
     start(world, random, &owner);
     start(world, random, &outdated);
     // Reads may return old values until these writes, which must win over those that only the third replica has.

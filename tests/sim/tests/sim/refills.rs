@@ -66,6 +66,11 @@ fn a_restored_store_serves_no_old_value() {
 }
 
 #[test]
+fn a_restored_directory_that_the_leader_reveals_serves_no_old_value() {
+    holds(Scenario::OldDirectoryKnownToLeader);
+}
+
+#[test]
 fn a_restored_directory_is_reported_and_keeps_later_writes() {
     holds(Scenario::OldDirectory);
 }
