@@ -108,7 +108,7 @@ impl Agent {
         tasks.spawn_fallible("cache witness", witness::watch_cache(shared.clone()));
         tasks.spawn(
             "comparison after an upgrade",
-            transfer::compare_once(shared.clone()),
+            transfer::compare_after_upgrade(shared.clone()),
         );
         tasks.spawn("catch-up after a start", transfer::resume(shared.clone()));
         tasks.spawn("cache takeover", transfer::inherit(shared.clone()));

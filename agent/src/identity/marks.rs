@@ -59,9 +59,9 @@ pub(crate) struct Marks {
     /// Whether a mark has shown that this cache's directory was restored, and its store has yet to be emptied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_restored_cache: bool,
-    /// Whether each replica has matched its owner's since a release before 0.7.0 used this directory.
+    /// The feature level at which each replica has matched its owner's after an upgrade, or 0.
     #[serde(default)]
-    pub is_compared: bool,
+    pub compared_at_level: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     used_view: Option<UsedView>,
 }

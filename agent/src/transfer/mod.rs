@@ -42,7 +42,7 @@ pub(crate) use inherit::inherit;
 pub(crate) use resume::resume;
 pub(crate) use scrub::scrub;
 pub(crate) use tombstones::{collect, serve_catch_ups};
-pub(crate) use upgrade::compare_once;
+pub(crate) use upgrade::compare_after_upgrade;
 pub(crate) use usage::report_usage;
 
 /// The tasks of the running session and of the running handover batches.

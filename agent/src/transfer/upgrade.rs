@@ -1,22 +1,47 @@
-//! Compares each replica with its owner's once, in a directory that a release before 0.7.0 has used. Such a release
-//! could leave a record that a read had returned on the owner alone, below the other replicas' watermarks.
+//! Compares each replica with its owner's after an upgrade from a release before 0.7.0. Such a release could leave a
+//! record that a read had returned on the owner alone, below the other replicas' watermarks.
+//!
+//! The comparison at the node's upgrade saves that record from its owner's handover. The one after the cluster is
+//! finalized makes the replicas equal, because owners change and older nodes keep running until then.
 
 use std::sync::Arc;
 
 use annulus_ring::Slot;
 use futures::{StreamExt, stream};
+use tracing::info;
 
 use super::catch_up::{AT_ONCE, compare_one};
 use crate::{context::Shared, guard::trust::shared_slots};
 
-/// Returns when every replica has matched, or the agent stops.
-pub(crate) async fn compare_once(shared: Arc<Shared>) {
+/// The first level at which no node of such a release is left.
+const ALL_UPGRADED: u32 = 8;
+
+/// Returns when every replica has matched at that level, or the agent stops.
+pub(crate) async fn compare_after_upgrade(shared: Arc<Shared>) {
     let has_data = shared.identity.get().held;
+    let level = || shared.identity.get().format.min(ALL_UPGRADED);
     let work = async {
-        while has_data && !shared.marks.get().is_compared {
-            shared.numbering.until_renumbered(rounds(&shared)).await;
+        if !has_data {
+            let mut views = shared.guard.changes();
+            // The handshake that precedes a view records the level.
+            drop(views.wait_for(|view| view.lookup.is_some()).await);
+            let level = level();
+            shared.marks.get().compared_at_level = level;
         }
-        shared.marks.get().is_compared = true;
+        while shared.marks.get().compared_at_level < ALL_UPGRADED {
+            let level = level();
+            if shared.marks.get().compared_at_level >= level {
+                tokio::time::sleep(shared.config.tend).await;
+            } else if shared
+                .numbering
+                .until_renumbered(rounds(&shared))
+                .await
+                .is_some()
+            {
+                shared.marks.get().compared_at_level = level;
+                info!(level, "the replicas match their owners' after the upgrade");
+            }
+        }
     };
     shared.stop.run_until_cancelled(work).await;
 }
@@ -40,5 +65,4 @@ async fn rounds(shared: &Arc<Shared>) {
         let results = stream::iter(slots).map(compare).buffer_unordered(AT_ONCE);
         left = Some(results.filter_map(std::future::ready).collect().await);
     }
-    shared.marks.get().is_compared = true;
 }

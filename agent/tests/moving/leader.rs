@@ -77,6 +77,7 @@ pub struct Script {
     pub rebuilds: bool,
     /// Whether each welcome has the node's highest mark.
     pub returns_marks: bool,
+    pub feature_level: u32,
     /// The members that are marked down.
     pub down: Vec<&'static str>,
     pub marked_down: Vec<v1::MarkedDown>,
@@ -153,6 +154,7 @@ impl Leader {
             rejects_only: None,
             rebuilds: false,
             returns_marks: false,
+            feature_level: annulus_ring::FeatureLevel::NEWEST.0,
             down: Vec::new(),
             marked_down: Vec::new(),
             generation: 1,
@@ -513,11 +515,12 @@ impl link_server::Link for Service {
                 .unwrap();
             return Ok(Response::new(Box::pin(stream)));
         }
+        let feature_level = leader.script().feature_level;
         let returns_marks = leader.script().returns_marks;
         let mark = returns_marks.then(|| leader.reported(&node).mark);
         let welcome = to_agent::Message::Welcome(v1::Welcome {
             rebuild: leader.script().rebuilds,
-            feature_level: annulus_ring::FeatureLevel::NEWEST.0,
+            feature_level,
             cluster_id: Bytes::copy_from_slice(&CLUSTER.to_be_bytes()),
             incarnation,
             discard,

@@ -40,6 +40,7 @@ mod shadow;
 mod single_replica;
 mod tls;
 mod transition;
+mod upgrade;
 mod verification;
 mod window;
 mod write_load;

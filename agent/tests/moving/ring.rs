@@ -57,7 +57,16 @@ impl Ring {
             .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
             .with_test_writer()
             .try_init();
-        let (leader, control, task) = Leader::start_with(certificates).await;
+        let leader = Leader::start_with(certificates).await;
+        Self::bootstrapped_by(leader, names, initial_members, ranges).await
+    }
+
+    pub async fn bootstrapped_by(
+        (leader, control, task): (Arc<Leader>, Endpoint, tokio::task::JoinHandle<()>),
+        names: &[&'static str],
+        initial_members: &[&'static str],
+        ranges: usize,
+    ) -> Self {
         leader.script().one_by_one = ranges > 2;
         let mut nodes = Vec::new();
         for name in names {
