@@ -84,6 +84,24 @@ class RetainedRows(PostgresCase):
             with self.refused(refusal):
                 self.source.sql(CASCADE)
 
+    def test_a_cascade_fires_no_trigger_for_an_old_row(self) -> None:
+        self.source.sql("""CREATE TABLE outbox (id int);
+            CREATE FUNCTION announce() RETURNS trigger LANGUAGE plpgsql AS
+                'BEGIN INSERT INTO outbox VALUES (OLD.id); RETURN OLD; END';
+            CREATE TRIGGER changed AFTER UPDATE ON seats FOR EACH ROW EXECUTE FUNCTION announce();
+            CREATE RULE gone AS ON DELETE TO posts DO ALSO INSERT INTO outbox VALUES (OLD.id)""")
+        self.source.sql("DELETE FROM users WHERE id = 3")
+        with self.assertRaisesRegex(Exception, "rule gone on public.posts"):
+            self.source.sql(CASCADE)
+        self.source.sql("""DROP RULE gone ON posts;
+            CREATE TRIGGER gone BEFORE DELETE ON seats FOR EACH ROW EXECUTE FUNCTION announce()""")
+        with self.refused(MOVED):
+            self.source.sql(CASCADE)
+        self.source.sql("DELETE FROM users WHERE id = 1")
+        self.assertEqual(self.source.sql("TABLE outbox"), [(1,)])
+        self.source.sql(f"SET LOCAL annulus.repeat_triggers = on; {CASCADE}")
+        self.assertEqual(self.source.sql("TABLE outbox ORDER BY id"), [(0,), (1,)])
+
     def test_a_restore_into_a_running_shard_is_refused(self) -> None:
         with self.refused(MOVED):
             self.source.sql(

@@ -232,8 +232,28 @@ BEGIN
         OR EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database() AND plugin <> 'pgoutput');
 END $$;
 
+-- Names one of the user's triggers or rules that an operation on the table fires. A fix's fill_tenant changes only its own row.
+CREATE OR REPLACE FUNCTION annulus.fired_by(root regclass, operation text) RETURNS text
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    relations oid[] := root::oid || ARRAY(SELECT relid::oid FROM pg_partition_tree(root));
+    -- The bits of tgtype. An action inserts only as part of an update.
+    events integer := CASE operation WHEN 'DELETE' THEN 8 WHEN 'UPDATE' THEN 16 ELSE 4 | 16 END;
+BEGIN
+    RETURN (
+        SELECT format('trigger %I on %s', tgname, tgrelid::regclass) FROM pg_trigger
+        WHERE tgrelid = ANY (relations) AND tgtype::integer & events <> 0 AND tgenabled IN ('O', 'A')
+          AND NOT tgisinternal AND NOT starts_with(tgname, 'annulus_')
+          AND NOT (tgname = 'fill_tenant' AND strpos(tgfoid::regproc::text, '_fill') > 0)
+        UNION ALL
+        SELECT format('rule %I on %s', rulename, ev_class::regclass) FROM pg_rewrite
+        WHERE ev_class = ANY (relations) AND ev_enabled IN ('O', 'A')
+          AND ev_type::text = CASE operation WHEN 'DELETE' THEN '4' ELSE '2' END
+        LIMIT 1);
+END $$;
+
 -- Fails if a write involves a slot that does not serve, unless it is a foreign key's action on a retained row
--- that keeps its slot. Only annulus.log_change calls this.
+-- that keeps its slot and fires none of the user's triggers. Only annulus.log_change calls this.
 CREATE OR REPLACE FUNCTION annulus.check_action(root regclass, operation text, old_slot integer, new_slot integer)
 RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
@@ -253,6 +273,15 @@ BEGIN
             AND NOT annulus.is_consumed(root)) IS NOT TRUE THEN
             PERFORM annulus.refuse(closed);
         END IF;
+    END IF;
+    -- The slot's owner fires the same trigger for the live row.
+    IF FOUND AND current_setting('annulus.repeat_triggers', true) IS DISTINCT FROM 'on'
+        AND annulus.fired_by(root, operation) IS NOT NULL THEN
+        RAISE SQLSTATE 'AN001' USING
+            MESSAGE = format('slot %s is not served here, but a foreign key''s action on its old rows would fire %s',
+                             closed.slot, annulus.fired_by(root, operation)),
+            DETAIL = json_build_object('slot', closed.slot),
+            HINT = '`annulus ring discard-retained` deletes the old rows. If it may fire on two shards, first run SET LOCAL annulus.repeat_triggers = on.';
     END IF;
     IF is_action THEN
         PERFORM set_config('annulus.action_deleted', CASE operation WHEN 'DELETE' THEN concat(closed.slot) ELSE '' END, true);

@@ -1,5 +1,5 @@
 -- The reference tables whose rows cannot always change while the shard retains rows that point to them.
--- The guard allows a foreign key's actions on retained rows, but no write by the triggers that they fire.
+-- The guard allows a foreign key's actions on retained rows, unless they fire the user's triggers.
 , reached(parent, root) AS (
     SELECT k.parent, m.root FROM foreign_keys k JOIN moving m ON m.oid = k.child WHERE to_reference
     UNION

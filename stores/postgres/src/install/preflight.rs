@@ -132,7 +132,7 @@ async fn side_effects(db: &Connection, config: &TablesFile) -> Result<Vec<String
     notes.extend(notices::listing(
         "after a move, changing a row of ",
         &shared,
-        " reaches the old rows that a shard retains. They can block the change, or fire your triggers a second time, \
+        " reaches the old rows that a shard retains. They can block the change \
          until their grace period ends. `annulus ring discard-retained RING` ends it",
     ));
     let encoding = super::texts(db, "SELECT getdatabaseencoding()::text")
