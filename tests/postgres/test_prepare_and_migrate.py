@@ -11,7 +11,7 @@ from harness.processes import wait_until
 from owned_case import FIXES, REFUSED, OwnedCase
 
 SCHEMA = """
-CREATE TABLE plans (id serial PRIMARY KEY, added timestamptz DEFAULT now());
+CREATE TABLE plans (id serial PRIMARY KEY, added timestamptz DEFAULT '2020-01-01');
 CREATE SEQUENCE unowned START 5;
 SELECT nextval('unowned');
 CREATE TABLE jobs (id serial PRIMARY KEY);

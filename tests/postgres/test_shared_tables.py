@@ -96,7 +96,7 @@ class References(PostgresCase):
 class Unreplicated(PostgresCase):
     def test_a_change_to_one_shard_is_refused_or_stops_the_move(self) -> None:
         schema = """CREATE TABLE posts (tenant_id bigint PRIMARY KEY);
-            CREATE TABLE rates (percent int, added timestamptz DEFAULT now());
+            CREATE TABLE rates (percent int, added timestamptz DEFAULT now(), padding text);
             CREATE TABLE schema_migrations (seconds float DEFAULT random());
             INSERT INTO rates VALUES (19); INSERT INTO schema_migrations DEFAULT VALUES"""
         shared = 'reference = [{name = "rates"}, {name = "schema_migrations"}]'
@@ -104,15 +104,25 @@ class Unreplicated(PostgresCase):
         source, target = self.start_pair(schema, ["posts"], seed, shared)
         pair = source, target, [self.slot(1)]
         differs = "shared table public.rates has other rows here"
-        # The only shard that serves takes any write.
+        # The only shard that serves takes any write until a move begins.
         source.sql("UPDATE rates SET percent = 20")
         self.task("copy", *pair)
-        self.assertIn(differs, self.task("catch_up", *pair, code=1))
+        with self.assertRaisesRegex(psycopg.Error, "it is not replicated"):
+            source.sql("UPDATE rates SET percent = 21")
         target.sql(f"{EVERY_SHARD}; UPDATE rates SET percent = 20")
+        self.assertIn('add "public.rates.added"', self.task("catch_up", *pair, code=1))
+        self.write_tables(
+            ["posts"], f'allow_differences = ["public.rates.added"]\n{shared}'
+        )
+        # The table outgrows 8 MiB.
+        grow = "INSERT INTO rates (padding) SELECT repeat('x', 1900) FROM generate_series(1, 4500)"
+        for shard in source, target:
+            shard.sql(f"{EVERY_SHARD}; {grow}")
         self.task("catch_up", *pair)
-        source.sql("UPDATE rates SET percent = 21")
+        change = f"{EVERY_SHARD}; UPDATE rates SET percent = 21 WHERE percent = 20"
+        source.sql(change)
         self.assertIn(differs, self.task("fence", *pair, code=1))
-        target.sql(f"{EVERY_SHARD}; UPDATE rates SET percent = 21")
+        target.sql(change)
         for name in "fence", "activate":
             self.task(name, *pair)
 

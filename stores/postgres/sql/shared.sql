@@ -53,7 +53,7 @@ BEGIN
             HINT = 'Connect to the writer of the shared tables.' || CASE TG_OP WHEN 'INSERT' THEN ''
                 ELSE ' If you run this statement on every shard, first run SET LOCAL annulus.every_shard = on.' END;
     ELSIF NOT every_shard AND NOT starts_with(TG_ARGV[0], '*')
-        AND EXISTS (SELECT FROM annulus.member, annulus.slots WHERE state <> 'serving')
+        AND EXISTS (SELECT FROM annulus.member, annulus.slots WHERE state <> 'serving' OR tracking)
         AND NOT EXISTS (SELECT FROM pg_publication, pg_get_publication_tables(pubname::text)
                         WHERE publication IN (pubname, '') AND root = coalesce(pg_partition_root(relid), relid::regclass)) THEN
         RAISE insufficient_privilege USING

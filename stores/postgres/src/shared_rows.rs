@@ -10,14 +10,16 @@ use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Connection, Error, Problem, TablesFile, adopt::LEDGERS, catalog, error::At as _,
-    quote::qualified,
+    Connection, Error, Problem, TablesFile,
+    adopt::LEDGERS,
+    catalog,
+    error::At as _,
+    quote::{ident, qualified},
 };
 
 const SHARED_TABLES: &str = include_str!("../sql/catalog/shared_tables.sql");
 /// A row's hash selects its bucket, so a write changes at most two of them.
 const BUCKETS: i32 = 4_096;
-const SMALL_TABLE_BYTES: u64 = 8 << 20;
 /// How long replication may take to settle one more bucket.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,8 +28,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy)]
 pub(crate) enum Scope<'a> {
     All,
-    /// Those that take a fraction of a second to read.
-    Small,
     /// Those that no member subscribes to, and whose quoted names are not in this list.
     Unreplicated(&'a [String]),
 }
@@ -36,13 +36,12 @@ pub(crate) enum Scope<'a> {
 struct SharedTable {
     schema: String,
     name: String,
-    bytes: u64,
     is_subscribed: bool,
     /// Their names and types.
     columns: String,
-    /// The columns' quoted names.
-    names: String,
-    names_without_timestamps: String,
+    names: Vec<String>,
+    /// The names of the timestamp columns.
+    timestamps: Vec<String>,
 }
 
 /// The number of rows in each bucket that has any, and the sum of their hashes.
@@ -53,15 +52,45 @@ impl SharedTable {
         qualified(&self.schema, &self.name)
     }
 
-    async fn digest(&self, db: &Connection, is_replicated: bool) -> Result<Digest, Error> {
-        // Each shard's migration stores its own times, and in its history also its own IDs and durations.
-        let compared = if is_replicated {
-            self.names.as_str()
-        } else if LEDGERS.contains(&self.name.as_str()) {
-            ""
-        } else {
-            self.names_without_timestamps.as_str()
-        };
+    /// A column's entry in `allow_differences`.
+    fn column_entry(&self, column: &str) -> String {
+        format!("{}.{}.{column}", self.schema, self.name)
+    }
+
+    /// The quoted names of the columns whose values must be equal.
+    fn compared_columns(&self, config: &TablesFile, is_replicated: bool) -> String {
+        // Each shard's migration history has its own times, IDs and durations.
+        if !is_replicated && LEDGERS.contains(&self.name.as_str()) {
+            return String::new();
+        }
+        let compared: Vec<String> = self
+            .names
+            .iter()
+            .filter(|name| !config.allow_differences.contains(&self.column_entry(name)))
+            .map(|name| ident(name))
+            .collect();
+        compared.join(", ")
+    }
+
+    /// The advice for timestamps, which differ whenever each shard's migration stores the current time.
+    fn timestamp_advice(&self, config: &TablesFile) -> String {
+        let entries: Vec<String> = self
+            .timestamps
+            .iter()
+            .map(|name| self.column_entry(name))
+            .filter(|entry| !config.allow_differences.contains(entry))
+            .map(|entry| format!("{entry:?}"))
+            .collect();
+        match entries.is_empty() {
+            true => String::new(),
+            false => format!(
+                ". To exempt only its timestamps, add {}",
+                entries.join(", ")
+            ),
+        }
+    }
+
+    async fn digest(&self, db: &Connection, compared: &str) -> Result<Digest, Error> {
         let query = format!(
             "SELECT (hash % {BUCKETS})::integer, count(*), sum(hash)::text
              FROM (SELECT ('x' || left(md5(ROW({compared})::text), 15))::bit(60)::bigint FROM {} OFFSET 0) hashes (hash)
@@ -82,6 +111,7 @@ impl SharedTable {
     async fn compare(
         &self,
         members: &[&Connection],
+        compared: &str,
         is_replicated: bool,
     ) -> Result<Vec<Option<String>>, Error> {
         let timeout = match is_replicated {
@@ -91,10 +121,7 @@ impl SharedTable {
         let mut unsettled: Vec<BTreeSet<i32>> = vec![(0..BUCKETS).collect(); members.len()];
         let (mut previous, mut deadline) = (usize::MAX, Instant::now());
         let digests = loop {
-            let reads: Vec<_> = members
-                .iter()
-                .map(|db| self.digest(db, is_replicated))
-                .collect();
+            let reads: Vec<_> = members.iter().map(|db| self.digest(db, compared)).collect();
             let digests = try_join_all(reads).await?;
             for (buckets, digest) in unsettled.iter_mut().zip(&digests) {
                 buckets.retain(|bucket| digest.get(bucket) != digests[0].get(bucket));
@@ -161,11 +188,12 @@ pub(crate) async fn find_differences(
             continue;
         }
         let (sql, label) = (table.sql(), format!("{}.{}", table.schema, table.name));
+        let timestamp_advice = table.timestamp_advice(config);
         let mut report = |db: &Connection, difference: String| {
             problems.push(Problem::new(
                 db,
                 format!("the shared table {label} {difference}"),
-                format!("{fix}. If the difference is intended, add {label:?} to `allow_differences` in the tables file"),
+                format!("{fix}. If the difference is intended, add {label:?} to `allow_differences` in the tables file{timestamp_advice}"),
             ));
         };
         let (mut comparable, mut is_replicated) = (Vec::new(), false);
@@ -187,13 +215,13 @@ pub(crate) async fn find_differences(
         }
         let is_in_scope = match scope {
             Scope::All => true,
-            Scope::Small => table.bytes <= SMALL_TABLE_BYTES,
             Scope::Unreplicated(published) => !is_replicated && !published.contains(&sql),
         };
         if !is_in_scope || comparable.len() < 2 {
             continue;
         }
-        let differences = table.compare(&comparable, is_replicated).await?;
+        let compared = table.compared_columns(config, is_replicated);
+        let differences = table.compare(&comparable, &compared, is_replicated).await?;
         for (db, difference) in comparable.iter().zip(differences) {
             if let Some(difference) = difference {
                 report(db, difference);

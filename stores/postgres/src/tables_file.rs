@@ -27,7 +27,8 @@ pub struct TablesFile {
     pub(crate) locals: Vec<ReferenceTable>,
     /// The publications and replication slots that are prepared for moves.
     pub(crate) allow_consumers: Vec<String>,
-    /// The reference tables that may differ between shards, as `name` or `schema.name`.
+    /// The reference tables that may differ between shards, as `name` or `schema.name`, and such columns, as
+    /// `schema.name.column`.
     pub(crate) allow_differences: Vec<String>,
     /// The tables whose drafted entries the user has yet to check.
     pub(crate) undecided: Vec<String>,

@@ -115,7 +115,7 @@ impl PostgresMover {
             }
             self.throttle.await_resumption().await;
             let counts = pair.advance_and_verify(&cursor).await?;
-            pair.require_equal_shared_tables(Scope::All).await?;
+            pair.require_equal_shared_tables().await?;
             for moved in pair
                 .target
                 .worth_analyzing(pair.everything(), &counts)
@@ -237,9 +237,9 @@ impl Pair<'_> {
     }
 
     /// A tenant must read the same shared rows after its move, and a key that it stores must mean the same row.
-    async fn require_equal_shared_tables(&self, scope: Scope<'_>) -> Result {
+    async fn require_equal_shared_tables(&self) -> Result {
         let members = [&self.source.connection, &self.target.connection];
-        Ok(shared_rows::require_equal(self.config, &members, scope, MAKE_EQUAL).await?)
+        Ok(shared_rows::require_equal(self.config, &members, Scope::All, MAKE_EQUAL).await?)
     }
 
     /// Does all the work that grows with the data, while the source still serves.
@@ -247,8 +247,8 @@ impl Pair<'_> {
         if cursor.verified.as_ref() != Some(&self.stamps) {
             self.advance_and_verify(&cursor).await?;
         }
-        // The catch-up has compared the large tables, which could outlast a fence's time limit.
-        self.require_equal_shared_tables(Scope::Small).await?;
+        // A move can wait long for its fence, and shared tables have no change log.
+        self.require_equal_shared_tables().await?;
         self.await_standbys().await?;
         let mut previous = i64::MAX;
         loop {
