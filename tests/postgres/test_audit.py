@@ -12,6 +12,7 @@ from harness.pg_server import NEWEST, OLDEST, Postgres
 from harness.processes import wait_until
 
 SCHEMA = "CREATE TABLE items (tenant_id int PRIMARY KEY, version int DEFAULT 0)"
+GIVE_UP_WRITES = "UPDATE annulus.slots SET contested = false"
 
 
 class AuditTest(PostgresCase):
@@ -45,6 +46,8 @@ class AuditTest(PostgresCase):
             return int(rows(db, "SELECT version FROM items")[0][0])
 
     def recover(self) -> None:
+        for shard in self.shards.values():
+            shard.sql(GIVE_UP_WRITES)
         addresses = {name: shard.address for name, shard in self.shards.items()}
         self.recover_with(self.command(f"postgres mover --tables {TABLES}"), addresses)
         self.finish_deletions()
@@ -62,6 +65,7 @@ class AuditTest(PostgresCase):
         self.assertEqual(self.version(self.db1, 1 - slot), 0)
         self.annulus(f"ring set {RING} --grace 0s")
         self.expect("move_failing.*db1 may have writes")
+        self.expect(f"store_diverged.*`{GIVE_UP_WRITES}`")
         self.annulus(f"ring recover {RING} --begin")
         self.recover()
         self.assertEqual(self.version(self.db2, slot), 1)

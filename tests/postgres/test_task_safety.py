@@ -144,6 +144,17 @@ class TaskSafetyTest(SlotMoveCase):
         with self.refused(MOVED):
             self.source.sql("SELECT annulus.enter(0)")
 
+    def test_a_recovery_keeps_a_second_owners_writes_until_they_are_given_up(
+        self,
+    ) -> None:
+        for _ in range(2):
+            self.task("activate", None, self.source, [1], origin="recovery")
+            self.task("activate", None, self.target, [0], origin="recovery")
+            self.assertIn("may have writes to slot 0", self.step("delete", 1))
+        self.source.sql("UPDATE annulus.slots SET contested = false")
+        self.step("delete")
+        self.assertEqual(self.source.sql(ITEMS), [(1, 0)])
+
     def test_a_survey_does_not_report_a_reinstalled_owner_as_empty(self) -> None:
         self.move(self.source, self.target, [0])
         self.target.sql("DELETE FROM annulus.member")

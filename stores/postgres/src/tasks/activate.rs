@@ -124,7 +124,13 @@ impl PostgresMover {
             }
         } else {
             statements.push(retention_sql(task, &unlisted(&[SERVING, FENCED])));
-            statements.push(update(&session.slots, "contested = false"));
+            // Only the operator knows when the writes to another member's slots have been copied.
+            let open: &[&str] = match records.is_standalone {
+                true => &[SERVING, ABSENT],
+                false => &[SERVING],
+            };
+            statements.push(update(&unlisted(open), "contested = true"));
+            statements.push(update(&task.slots, "contested = false"));
         }
         let closing = unlisted(&[if records.is_named { SERVING } else { ABSENT }]);
         session

@@ -227,6 +227,13 @@ impl Shard {
                 ));
             }
         }
+        if !self.slots_where(|record| record.contested).is_empty() {
+            found.push(
+                "copy those writes to the owners, and then run `UPDATE annulus.slots SET contested = false` there, \
+                 which lets movers delete them"
+                    .to_owned(),
+            );
+        }
         found
     }
 
