@@ -33,7 +33,7 @@ pub enum ExternalCommand {
         /// The node's zone
         #[arg(long)]
         zone: Zone,
-        /// The node's weight, which determines its share of the slots [default: 100]
+        /// The node's weight, which determines its share of the slots [default: its declared weight, or 100]
         #[arg(long)]
         weight: Option<u32>,
     },

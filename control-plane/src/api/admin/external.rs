@@ -7,7 +7,9 @@ use annulus_membership::{
     external::{ExternalCommand, MOVE_LIMITS},
 };
 use annulus_proto::{convert, v1};
-use annulus_ring::{Availability, Epoch, FeatureLevel, Generation, Member, NodeId, RingName, Slot};
+use annulus_ring::{
+    Availability, Epoch, FeatureLevel, Generation, Member, NodeId, RingName, Slot, Weight,
+};
 
 use super::{Admin, Decoded, request_id_of, respond, unknown_ring};
 use crate::{
@@ -36,8 +38,28 @@ pub(crate) fn require_agents(ring: &RingState, what: &str) -> Result<(), Rejecti
     Ok(())
 }
 
-pub(super) fn declare(request: &v1::DeclareNodeRequest) -> Decoded {
+pub(super) async fn declare(
+    admin: &Admin,
+    call: &Call,
+    request: v1::DeclareNodeRequest,
+) -> Result<v1::MutationResponse, ApiError> {
     let node = convert::node_id("node", &request.node)?;
+    let mut omitted_weight = DEFAULT_WEIGHT;
+    if request.weight.is_none() && request.old_address.is_none() {
+        let name = convert::ring_name("ring", &request.ring)?;
+        call.linearize(&admin.context).await?;
+        let declared = admin
+            .context
+            .read_state(|state| Some(state.rings.get(&name)?.registered(&node)?.weight));
+        omitted_weight = declared.map_or(DEFAULT_WEIGHT, Weight::get);
+    }
+    let command = declaration(&request, node, omitted_weight)?;
+    admin
+        .change(call, &request.request_id, &request.ring, command, false)
+        .await
+}
+
+fn declaration(request: &v1::DeclareNodeRequest, node: NodeId, omitted_weight: u32) -> Decoded {
     let address = convert::endpoint("address", &request.address)?;
     let command = match &request.old_address {
         None if request.stopped.is_some() => {
@@ -50,7 +72,7 @@ pub(super) fn declare(request: &v1::DeclareNodeRequest) -> Decoded {
             node,
             address,
             zone: convert::zone("zone", &request.zone)?,
-            weight: convert::weight("weight", request.weight.unwrap_or(DEFAULT_WEIGHT))?,
+            weight: convert::weight("weight", request.weight.unwrap_or(omitted_weight))?,
         },
         Some(_) if !request.zone.is_empty() || request.weight.is_some() => {
             let reason = "cannot be combined with a zone or weight; change those separately";

@@ -125,6 +125,7 @@ service! {
         join_node(JoinNodeRequest) -> MutationResponse = node::join;
         drain_node(DrainNodeRequest) -> MutationResponse = node::drain;
         replace_node(ReplaceNodeRequest) -> MutationResponse = node::replace;
+        declare_node(DeclareNodeRequest) -> MutationResponse = external::declare;
         set_availability(SetAvailabilityRequest) -> MutationResponse = external::set_availability;
         set_owner(SetOwnerRequest) -> MutationResponse = external::set_owner;
         run_node_task(NodeTaskRequest) -> NodeTaskResponse = task::run;
@@ -150,7 +151,6 @@ service! {
         forget_node(ForgetNodeRequest) = node::forget;
         set_retention(SetRetentionRequest) = ring::set_retention;
         set_warm_up(SetWarmUpRequest) = ring::set_warm_up;
-        declare_node(DeclareNodeRequest) = external::declare;
         begin_recovery(BeginRecoveryRequest) = external::begin_recovery;
         set_move_limit(SetMoveLimitRequest) = external::set_move_limit;
         even_owners(EvenOwnersRequest) = external::even_owners;

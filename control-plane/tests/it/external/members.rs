@@ -130,6 +130,25 @@ async fn a_ring_with_agents_refuses_movers_and_declarations() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_declaration_keeps_the_weight_that_it_omits() {
+    let cluster = one_server().await;
+    let client = Client::at(&cluster, 1);
+    client.bootstrap(&["a"]).await;
+    let mut admin = client.admin();
+    for (weight, expected) in [(None, 100), (Some(30), 30), (None, 30)] {
+        let request = v1::DeclareNodeRequest {
+            weight,
+            ..declaration("b")
+        };
+        admin.declare_node(request).await.unwrap();
+        let status = admin.get_ring(request!(GetRingRequest {})).await.unwrap();
+        let nodes = status.into_inner().nodes;
+        let declared = nodes.iter().find(|node| node.node_id == "b").unwrap();
+        assert_eq!(declared.weight, expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_address_needs_the_old_one_and_reaches_the_next_task() {
     let cluster = one_server().await;
     let client = Client::at(&cluster, 1);
