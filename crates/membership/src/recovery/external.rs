@@ -80,17 +80,30 @@ pub fn rebuild(
 /// The survey's generation comes from the clock, and must exceed those that the servers have forgotten. A restore has
 /// checked the clock already, but servers that started on old disks have not.
 fn check_clock(state: &State, known: &RingState, token: Token) -> Result<(), Rejection> {
-    let published_ms = known.published_at_ms;
-    let behind_ms = published_ms.saturating_sub(token.generation.0);
+    let latest_ms = known.published_at_ms.max(time_before_setback(state));
+    let behind_ms = latest_ms.saturating_sub(token.generation.0);
     if behind_ms <= CLOCK_TOLERANCE_MS || known.generation < state.generation_floor {
         return Ok(());
     }
     Err(cannot_adopt(format!(
-        "the recovery began on a clock that was {} s behind the ring's last epoch, so stores could take its tasks \
-         for outdated ones; correct the leader's clock, and begin the recovery again with the current Unix time in \
-         ms as its generation, or with generation {published_ms} if the earlier clock was the wrong one",
+        "the recovery began on a clock that was {} s behind a time that the servers had recorded, so stores could \
+         take its tasks for outdated ones; correct the leader's clock, and begin the recovery again with the current \
+         Unix time in ms as its generation, or with generation {latest_ms} if the earlier clock was the wrong one",
         behind_ms / 1_000
     )))
+}
+
+/// The latest time in the audit trail from which the clock has since gone back, or 0. An epoch that is published on
+/// the slow clock overwrites the ring's own time. O(records).
+fn time_before_setback(state: &State) -> u64 {
+    let (mut latest_ms, mut lowest_since_ms) = (0, state.wall_ms);
+    for record in state.audit.newest_first() {
+        if record.wall_ms.saturating_sub(lowest_since_ms) > CLOCK_TOLERANCE_MS {
+            latest_ms = record.wall_ms.max(latest_ms);
+        }
+        lowest_since_ms = lowest_since_ms.min(record.wall_ms);
+    }
+    latest_ms
 }
 
 impl Rebuilt {

@@ -1,7 +1,8 @@
 //! A recovery lists the slots whose stores have gone back to a time before their last activation.
 
 use annulus_membership::{
-    Command, Rejection, Spans,
+    Command, Entry, Rejection, Spans,
+    audit::{Action, Verdict},
     external::{ExternalCommand, Task, Token},
     recovery::external::{Survey, rebuild},
 };
@@ -210,6 +211,33 @@ fn a_recovery_that_began_on_a_slow_clock_needs_a_generation() {
     assert!(refusal.to_string().contains(&hint), "{refusal}");
 
     let (reason, generation) = ("test".to_owned(), Generation(published_ms));
+    world
+        .external(ExternalCommand::Recover { reason, generation })
+        .unwrap();
+    assert!(lost(&world, &[], &[]).unwrap().is_empty());
+}
+
+#[test]
+fn epochs_on_a_slow_clock_do_not_hide_it_from_a_recovery() {
+    let mut world = World::serving(1, 1);
+    let earlier = Entry {
+        wall_ms: world.now_ms + 3_600_000,
+        request_id: None,
+        command: Command::Record {
+            action: Action::default(),
+            verdict: Verdict::DONE,
+        },
+    };
+    world.prepare(|state| {
+        state.apply(&earlier);
+    });
+    world.join_new();
+    world.settle();
+    let refusal = lost(&world, &[], &[]).expect_err("FENCING-TOKEN");
+    let hint = format!("generation {}", earlier.wall_ms);
+    assert!(refusal.to_string().contains(&hint), "{refusal}");
+
+    let (reason, generation) = ("test".to_owned(), Generation(earlier.wall_ms));
     world
         .external(ExternalCommand::Recover { reason, generation })
         .unwrap();
