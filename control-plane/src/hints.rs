@@ -27,6 +27,10 @@ pub(crate) fn dropped_key(node: &NodeId, cause: Option<Cause>) -> String {
         Some(Cause::Slow) => {
             format!("{node} cannot copy its keys within the ring's warm-up; set a longer --warm-up")
         }
+        Some(Cause::Lost) => format!(
+            "{node} lost the keys that it had copied, and the copy cannot start again; find out why it \
+             restarts or is marked down"
+        ),
         Some(cause) => format!("{node} {cause}"),
     }
 }

@@ -2,7 +2,7 @@
 
 use annulus_membership::{
     Change, ChangeId, ChangePhase, ColdMove, ForcedRemoval, Rejection, RingCommand, WarmUp,
-    check_abort, reports::WarmUpLoss,
+    balance::Cause, check_abort, reports::WarmUpLoss,
 };
 use annulus_ring::{FeatureLevel, Step, TransitionId};
 
@@ -201,8 +201,34 @@ fn a_warm_up_is_repeated_three_times_at_most_and_only_within_its_limit() {
             });
         }
         assert_eq!(transition(&world).0 - first.0, repeats);
-        let cold = outcome(&mut world, join).unwrap();
-        assert!(cold.purged > 0 && cold.purged == cold.of, "{cold:?}");
+        assert_eq!(
+            world.ring_state().changes[&join].phase,
+            ChangePhase::Aborted
+        );
+    }
+}
+
+#[test]
+fn a_target_that_keeps_losing_its_entries_aborts_the_change_from_level_8() {
+    for level in [7, 8] {
+        let mut world = cache(FeatureLevel(level), BY_TIME, 0);
+        let join = world.join("x").unwrap();
+        for _ in 0..4 {
+            let last = transition(&world);
+            world.run_until("the next copy", |world| {
+                transition(world) != last && world.step() == Some(Step::Copying)
+            });
+            lose(&mut world, "x", true, 0);
+        }
+        if level == 7 {
+            let cold = outcome(&mut world, join).unwrap();
+            assert!(cold.purged > 0 && cold.purged == cold.of, "{cold:?}");
+        } else {
+            world.run_to_rest();
+            let record = &world.ring_state().changes[&join];
+            assert_eq!(record.phase, ChangePhase::Aborted);
+            assert_eq!(record.drop_cause, Some(Cause::Lost));
+        }
     }
 }
 

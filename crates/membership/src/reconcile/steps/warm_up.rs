@@ -144,7 +144,29 @@ fn overdue(
     })
 }
 
-/// Aborts the planned changes once an entry is unreadable, is too large, lacks memory or is not copied in time.
+/// A member that has lost its incoming entries, if neither another attempt nor a refill will bring them back. A hit
+/// ratio and a limit of 0 accept that.
+fn purged_for_good(
+    ring: &RingState,
+    transition: &TransitionState,
+    reports: &Reports,
+    now_ms: u64,
+) -> Option<NodeId> {
+    let warm_up = ring.config.warm_up;
+    if transition.step >= Step::Switched
+        || ring.refills_replicas()
+        || warm_up.limit_ms() == 0
+        || warm_up.hit_ratio_permille().is_some()
+        || reports.warm_up.may_repeat(ring, transition, now_ms)
+    {
+        return None;
+    }
+    let is_purged =
+        |node: &&NodeId| loss(ring, transition, reports, node).is_some_and(|loss| loss.purged);
+    ring.members.keys().find(is_purged).cloned()
+}
+
+/// Aborts the planned changes once they would lose a key.
 pub(super) fn abort_unreadable(
     state: &State,
     ring: &RingState,
@@ -160,7 +182,9 @@ pub(super) fn abort_unreadable(
     let dropping = members
         .filter_map(|node| Some((node.clone(), drop_cause(ring, transition, reports, node)?)));
     let slow = overdue(state, ring, transition, reports).map(|node| (node, Cause::Slow));
+    let lost = purged_for_good(ring, transition, reports, now_ms).map(|node| (node, Cause::Lost));
     let (node, cause) = dropping
+        .chain(lost)
         .chain(slow)
         .find(|(_, cause)| *cause == Cause::Unreadable || state.rules().aborts_for_drops)?;
     // A rollback must not lose other entries for the sake of this one.
