@@ -31,6 +31,10 @@ pub(crate) fn dropped_key(node: &NodeId, cause: Option<Cause>) -> String {
             "{node} lost the keys that it had copied, and the copy cannot start again; find out why it \
              restarts or is marked down"
         ),
+        Some(Cause::Lacking) => format!(
+            "{node} would take over slots without keys that it has evicted, or that a refill could not copy; \
+             `annulus check` shows which"
+        ),
         Some(cause) => format!("{node} {cause}"),
     }
 }

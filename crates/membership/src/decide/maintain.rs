@@ -4,11 +4,12 @@ use annulus_ring::NodeId;
 
 use super::Decision;
 use crate::{
-    model::{Event, MAX_MAINTENANCE_MS, MAX_RESTART_MS, Rejection, RingState},
+    model::{Event, MAX_MAINTENANCE_MS, MAX_RESTART_MS, Rejection, RingState, State},
     rules::restart,
 };
 
 pub(super) fn decide(
+    state: &State,
     ring: &RingState,
     now_ms: u64,
     node: &NodeId,
@@ -20,7 +21,7 @@ pub(super) fn decide(
         if !ring.maintenance.contains_key(node) {
             return Err(Rejection::NotMaintained { node: node.clone() });
         }
-        return Ok(set(node, None, false).into());
+        return Ok(set(node, None, false, false).into());
     };
     if for_ms == 0 || for_ms > MAX_MAINTENANCE_MS {
         return Err(Rejection::MaintenanceTime {
@@ -51,7 +52,8 @@ pub(super) fn decide(
         }
     };
     notes.push(note.to_owned());
-    let events = set(node, Some(now_ms + for_ms), false);
+    let keeps_keys = !accept && state.rules().aborts_for_drops && ring.refills_replicas();
+    let events = set(node, Some(now_ms + for_ms), false, keeps_keys);
     Ok(Decision { events, notes })
 }
 
@@ -71,13 +73,14 @@ pub(super) fn restart(
         return Ok(Decision::default());
     }
     let until_ms = for_ms.map(|for_ms| now_ms + for_ms.clamp(1, MAX_RESTART_MS));
-    Ok(set(node, until_ms, true).into())
+    Ok(set(node, until_ms, true, false).into())
 }
 
-fn set(node: &NodeId, until_ms: Option<u64>, by_node: bool) -> Vec<Event> {
+fn set(node: &NodeId, until_ms: Option<u64>, by_node: bool, keeps_keys: bool) -> Vec<Event> {
     vec![Event::MaintenanceSet {
         node: node.clone(),
         until_ms,
         by_node,
+        keeps_keys,
     }]
 }

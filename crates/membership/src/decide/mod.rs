@@ -384,7 +384,7 @@ fn decide_shared(
             node,
             for_ms,
             accept,
-        } => maintain::decide(ring, now_ms, node, *for_ms, *accept),
+        } => maintain::decide(state, ring, now_ms, node, *for_ms, *accept),
         RingCommand::Restart { node, for_ms } => maintain::restart(ring, now_ms, node, *for_ms),
         RingCommand::Rebuild { node, stopped } => rebuild::allow(ring, node, stopped.as_deref()),
         RingCommand::CancelRebuild { node } => rebuild::cancel(ring, node),

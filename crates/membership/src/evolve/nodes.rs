@@ -50,6 +50,7 @@ impl RingState {
         node: &NodeId,
         until_ms: Option<u64>,
         by_node: bool,
+        keeps_keys: bool,
         wall_ms: u64,
     ) {
         self.maintenance.remove(node);
@@ -58,6 +59,7 @@ impl RingState {
                 until_ms,
                 since_ms: wall_ms,
                 by_node,
+                keeps_keys,
                 failed_heirs: BTreeSet::new(),
             };
             self.maintenance.insert(node.clone(), maintenance);

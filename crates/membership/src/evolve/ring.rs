@@ -174,7 +174,8 @@ impl RingState {
                 node,
                 until_ms,
                 by_node,
-            } => self.set_maintenance(node, *until_ms, *by_node, wall_ms),
+                keeps_keys,
+            } => self.set_maintenance(node, *until_ms, *by_node, *keeps_keys, wall_ms),
             Event::DirectoryLost { node, lost } => {
                 if let Some(registered) = self.registered_mut(node) {
                     registered.lost = *lost;

@@ -72,6 +72,8 @@ pub enum Cause {
     Slow,
     /// It is unresponsive, or reports a problem.
     Unhealthy,
+    /// It would become the owner of a slot without keys that it has evicted, or that a refill could not copy.
+    Lacking,
 }
 
 impl fmt::Display for Cause {
@@ -84,6 +86,7 @@ impl fmt::Display for Cause {
             Self::Lost => "lost or skipped moving keys",
             Self::Slow => "did not finish its copy within the warm-up",
             Self::Unhealthy => "stopped responding or reported a problem",
+            Self::Lacking => "lacked keys of a slot that it was about to own",
         })
     }
 }

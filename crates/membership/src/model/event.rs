@@ -269,6 +269,8 @@ pub enum Event {
         until_ms: Option<u64>,
         /// Whether the member took it for its own restart.
         by_node: bool,
+        /// Whether the member keeps each slot whose handover would lose keys.
+        keeps_keys: bool,
     },
     /// A member's directory was declared lost, or has turned up again.
     DirectoryLost {

@@ -198,6 +198,7 @@ mod tests {
             until_ms: state.ring_time_ms + for_ms,
             since_ms: 0,
             by_node: false,
+            keeps_keys: false,
             failed_heirs: Default::default(),
         };
         if let Some(ring) = state.rings.get_mut(&name(number)) {

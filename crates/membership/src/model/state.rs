@@ -193,6 +193,9 @@ pub struct Maintenance {
     /// Whether the member took it for its own restart. It then ends when the member is back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub by_node: bool,
+    /// Whether the member of a cache keeps each slot whose handover would lose keys, because no loss was accepted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_keys: bool,
     /// On an external ring, the followers to which the member's handovers kept failing.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub failed_heirs: BTreeSet<NodeId>,

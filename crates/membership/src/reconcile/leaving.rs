@@ -7,7 +7,7 @@ use crate::{
     health::{Fault, Purpose},
     model::{RingState, TransitionState},
     reconcile::steps::balance,
-    reports::Reports,
+    reports::{Reports, gaps::bars_handover},
     rules::transition::required_handovers,
 };
 
@@ -24,7 +24,7 @@ pub(crate) enum Exit {
     AfterRollback,
     /// Not known until a replica that may be reconnecting has done so.
     Undecided,
-    /// No other replica can take the slot.
+    /// No other replica can take the slot, or none without losing keys.
     None,
 }
 
@@ -34,6 +34,7 @@ pub(crate) fn exit(ring: &RingState, reports: &Reports, slot: Slot) -> Exit {
     let others = sets.old.iter().skip(1).copied();
     let staying: Vec<_> = others
         .filter(|handle| is_staying(ring, reports, *handle))
+        .filter(|handle| !bars_handover(ring, reports, slot, *handle))
         .collect();
     if sets.step.is_some() && !reports.plans_restarts {
         return Exit::None;

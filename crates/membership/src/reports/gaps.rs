@@ -35,6 +35,40 @@ impl Gaps {
     fn has_surplus(&self, slot: Slot) -> bool {
         self.offered.contains(&slot) || self.unsent.contains(&slot)
     }
+
+    /// Whether this replica may lack keys of `holder` in `slot` that no refill will bring.
+    pub(crate) fn lacks_for_good(&self, holder: &Self, slot: Slot) -> bool {
+        holder.unsent.contains(&slot) || self.skipped.contains(&slot) || self.has_evicted
+    }
+
+    /// The same, unless `holder` has the same fault. Neither is then the better owner, as in a full cache.
+    pub(crate) fn is_worse_than(&self, holder: &Self, slot: Slot) -> bool {
+        holder.unsent.contains(&slot)
+            || (self.skipped.contains(&slot) && !holder.skipped.contains(&slot))
+            || (self.has_evicted && !holder.has_evicted)
+    }
+}
+
+/// The last reported gaps of `member`, on a ring that refills its replicas.
+pub(crate) fn of<'a>(ring: &RingState, reports: &'a Reports, member: Handle) -> Option<&'a Gaps> {
+    let member = ring.by_handle(member).filter(|_| ring.refills_replicas())?;
+    Some(&current(ring, reports, &member.node_id)?.gaps)
+}
+
+/// Whether the owner of `slot` must keep it, because a handover to `next` would lose keys without consent.
+pub(crate) fn bars_handover(ring: &RingState, reports: &Reports, slot: Slot, next: Handle) -> bool {
+    let owner = ring.sets(slot).owner();
+    let Some(owner) = owner.and_then(|owner| ring.by_handle(owner)) else {
+        return false;
+    };
+    let is_worse = of(ring, reports, next)
+        .zip(of(ring, reports, owner.handle))
+        .is_some_and(|(next, owner)| next.is_worse_than(owner, slot));
+    is_worse
+        && ring
+            .maintenance
+            .get(&owner.node_id)
+            .is_none_or(|maintenance| maintenance.by_node || maintenance.keeps_keys)
 }
 
 /// Why a replica lacks keys, least serious first.

@@ -152,7 +152,8 @@ pub(crate) struct Rules {
     /// Whether the leader proposes [`RingCommand::AbortUnreadable`], and records a cache's dropped entries by
     /// reason and after the switch.
     pub(crate) counts_drops: bool,
-    /// Whether the leader also aborts a cache's change for an entry that is too large, lacks memory or is not copied in time.
+    /// Whether the leader also aborts a cache's change that would lose a key for another cause than its format, and
+    /// whether a maintenance records that no such loss was accepted.
     pub(crate) aborts_for_drops: bool,
     /// Whether a recovery may tell a plain cache's nodes that their entries are still valid.
     pub(crate) keeps_recovered_entries: bool,

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use annulus_membership::{
     Change, ChangePhase, ForcedRemoval, PinKind, Rejection, RingCommand, Spans, WarmUp,
+    balance::Cause,
     condition::{Code, conditions},
     refill::{COLD_REPORT_MS, Loss},
     reports::WarmUpLoss,
@@ -630,6 +631,102 @@ fn a_rollback_to_an_emptied_replica_refills_it() {
     finish(&mut world);
     assert!(world.ring_state().members.contains_key(&id("a")));
     assert!(is_whole(&world));
+}
+
+const LASTING_GAPS: [&str; 3] = ["skipped", "unsent", "evicted"];
+
+/// Makes every other member lack keys of a, in a way that asks for no refill.
+fn lack_keys_of_a(world: &mut World, kind: &str) {
+    let slots: BTreeSet<_> = world.ring_state().slots.slots().collect();
+    for name in MEMBERS {
+        let gaps = &mut entries(world, name).gaps;
+        match (kind, name == "a") {
+            ("skipped", false) => gaps.skipped = slots.clone(),
+            ("unsent", true) => gaps.unsent = slots.clone(),
+            ("evicted", false) | ("all evicted", _) => gaps.has_evicted = true,
+            _ => {}
+        }
+    }
+    world.nodes_act();
+}
+
+#[test]
+fn a_drain_to_replicas_that_lack_keys_is_aborted_unless_that_is_accepted() {
+    for kind in LASTING_GAPS.into_iter().chain(["all evicted"]) {
+        for accepts in [false, true] {
+            let mut world = cache(2);
+            world.edit_ring(|ring| ring.config.soak_ms = 0);
+            lack_keys_of_a(&mut world, kind);
+            let change = world.ring_state().next_change;
+            let mut command = RingCommand::Change {
+                change: Change::Drain { node: id("a") },
+                expected_layout_epoch: None,
+            };
+            if accepts {
+                command = RingCommand::AcceptUnreadable(command.into());
+            }
+            world.ring_command(command).unwrap();
+            world.run_until("the end", |world| {
+                world.ring_state().changes[&change].phase.ended()
+            });
+            let record = &world.ring_state().changes[&change];
+            let expected = match accepts {
+                true => (&ChangePhase::Done, None),
+                false => (&ChangePhase::Aborted, Some(Cause::Lacking)),
+            };
+            assert_eq!((&record.phase, record.drop_cause), expected, "{kind}");
+        }
+    }
+}
+
+#[test]
+fn a_cache_that_evicts_everywhere_can_still_grow() {
+    let mut world = cache(2);
+    world.edit_ring(|ring| ring.config.soak_ms = 0);
+    lack_keys_of_a(&mut world, "all evicted");
+    let join = world.join("x").unwrap();
+    finish(&mut world);
+    assert_eq!(world.ring_state().changes[&join].phase, ChangePhase::Done);
+}
+
+fn pass_time(world: &mut World, ms: u64) {
+    let until_ms = world.now_ms + ms;
+    world.run_until("the time to pass", |world| world.now_ms >= until_ms);
+}
+
+#[test]
+fn a_maintenance_hands_no_slot_to_a_replica_that_lacks_keys_unless_that_is_accepted() {
+    for kind in LASTING_GAPS {
+        let mut world = cache(2);
+        let before = owners(&world);
+        maintain(&mut world, "a").unwrap();
+        lack_keys_of_a(&mut world, kind);
+        pass_time(&mut world, 2_000);
+        assert_eq!(owners(&world), before, "{kind}");
+        let accepted = RingCommand::Maintain {
+            node: id("a"),
+            for_ms: Some(600_000),
+            accept: true,
+        };
+        world.ring_command(accepted).unwrap();
+        world.run_until("the handover", |world| !world.owns(&id("a")));
+    }
+}
+
+#[test]
+fn a_stopping_agent_hands_no_slot_to_a_replica_that_lacks_keys() {
+    for kind in LASTING_GAPS.into_iter().chain(["all evicted"]) {
+        let mut world = cache(2);
+        let before = share(&world, "a").1;
+        lack_keys_of_a(&mut world, kind);
+        node(&mut world, "a").stopping_ms = Some(60_000);
+        world.run_until("the exit", |world| {
+            world.reports.node(&id("a")).unwrap().may_exit
+        });
+        pass_time(&mut world, 1_000);
+        let expected = if kind == "all evicted" { 0 } else { before };
+        assert_eq!(share(&world, "a").1, expected, "{kind}");
+    }
 }
 
 /// Makes every replica but the owners drop keys of all of its slots. Returns the owners.

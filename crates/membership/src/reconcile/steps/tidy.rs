@@ -9,7 +9,10 @@ use crate::{
     decide::{check_target, reordered},
     health::Purpose,
     model::{HandOver, RingCommand, RingState, State},
-    reports::{Reports, Tidied, gaps::RingGaps},
+    reports::{
+        Reports, Tidied,
+        gaps::{RingGaps, bars_handover},
+    },
     rules::{fold, strategy::PreferredOwners},
 };
 
@@ -60,7 +63,9 @@ pub(super) fn complete_replica_sets(ring: &RingState) -> Option<RingCommand> {
 /// load.
 pub(super) fn balanced_owners(ring: &RingState, reports: &mut Reports) -> Vec<(Slot, Handle)> {
     if reports.loads.replaces_counts(ring) {
-        return balance::forced_handovers(ring, reports);
+        let mut handovers = balance::forced_handovers(ring, reports);
+        handovers.retain(|(slot, next)| !bars_handover(ring, reports, *slot, *next));
+        return handovers;
     }
     owners_by_count(ring, reports, &BTreeSet::new())
 }
@@ -87,7 +92,9 @@ pub(super) fn owners_by_count(
     let fixed: BTreeSet<_> = kept.difference(&pinned).chain(fixed).copied().collect();
     let preferred = &mut reports.preferred_owners;
     let mut handovers = even_among(ring, preferred, &fixed, |handle| takers.contains(&handle));
-    handovers.retain(|(slot, _)| !fixed.contains(slot));
+    handovers.retain(|(slot, next)| {
+        !fixed.contains(slot) && !bars_handover(ring, reports, *slot, *next)
+    });
     handovers
 }
 

@@ -15,7 +15,7 @@ use crate::{
         ChangePhase, ColdMove, DropCounts, RingCommand, RingState, State, TransitionState,
         balance::Cause,
     },
-    reports::{Reports, WarmUpLoss},
+    reports::{Reports, WarmUpLoss, gaps},
     rules::{cache, evidence},
 };
 
@@ -166,6 +166,35 @@ fn purged_for_good(
     ring.members.keys().find(is_purged).cloned()
 }
 
+/// A replica that stays, and that the switch would make the owner of a slot although it lacks keys. An incoming
+/// replica copies from the owner instead. A limit of 0 accepts the loss.
+fn lacking(ring: &RingState, transition: &TransitionState, reports: &Reports) -> Option<NodeId> {
+    if !ring.refills_replicas()
+        || transition.step >= Step::Switched
+        || (!ring.config.warm_up.is_none() && ring.config.warm_up.limit_ms() == 0)
+    {
+        return None;
+    }
+    transition.target.iter().find_map(|(slot, new)| {
+        let (owner, peers) = ring.slots.list(*slot).split_first()?;
+        let next = *new.first().filter(|next| peers.contains(next))?;
+        let (has, needs) = (
+            gaps::of(ring, reports, next)?,
+            gaps::of(ring, reports, *owner)?,
+        );
+        // A full cache evicts everywhere, which must not stop the join that relieves it.
+        let loses = match transition
+            .draining
+            .contains(&ring.by_handle(*owner)?.node_id)
+        {
+            true => has.lacks_for_good(needs, *slot),
+            false => has.is_worse_than(needs, *slot),
+        };
+        let member = ring.by_handle(next).filter(|_| loses)?;
+        Some(member.node_id.clone())
+    })
+}
+
 /// Aborts the planned changes once they would lose a key.
 pub(super) fn abort_unreadable(
     state: &State,
@@ -185,6 +214,7 @@ pub(super) fn abort_unreadable(
     let lost = purged_for_good(ring, transition, reports, now_ms).map(|node| (node, Cause::Lost));
     let (node, cause) = dropping
         .chain(lost)
+        .chain(lacking(ring, transition, reports).map(|node| (node, Cause::Lacking)))
         .chain(slow)
         .find(|(_, cause)| *cause == Cause::Unreadable || state.rules().aborts_for_drops)?;
     // A rollback must not lose other entries for the sake of this one.
