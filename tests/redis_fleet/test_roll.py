@@ -95,7 +95,8 @@ class RollTest(unittest.TestCase):
             self.assertRegex(roll(fleet), f"{REFUSES}.*--accept-evicted")
             accepted = roll(fleet, "--accept-evicted")
             self.assertIn("warning: restarting n1 can lose keys", accepted)
-            with self.assertRaisesRegex(RuntimeError, "has evicted(?s:.*)--accept"):
+            refusal = "which another replica has evicted(?s:.*)--accept"
+            with self.assertRaisesRegex(RuntimeError, refusal):
                 fleet.run(f"node maintain {RING} n1 --for 10m")
             fleet.run(f"node maintain {RING} n2 --for 10m --wait")
             self.assertIn(WAITS, roll(fleet))

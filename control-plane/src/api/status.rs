@@ -205,6 +205,12 @@ pub(crate) enum ApiError {
     /// A change would copy more keys to a cache node than its memory holds.
     #[error("{0}")]
     NotEnoughMemory(String),
+    /// A maintenance would give up keys that only its cache node has.
+    #[error(
+        "{node} may have the only copy of keys in {slots} slot(s), which another replica has evicted or a refill \
+         could not copy"
+    )]
+    KeysAtRisk { node: NodeId, slots: usize },
     /// A new hash would delete every entry of a cache.
     #[error("a new hash deletes every entry of the cache {ring}")]
     EmptiesCache { ring: RingName },
@@ -307,6 +313,7 @@ impl ApiError {
             | Self::TaskFailed { .. }
             | Self::NotEnoughSpace(_)
             | Self::NotEnoughMemory(_)
+            | Self::KeysAtRisk { .. }
             | Self::EmptiesCache { .. }
             | Self::EmptiesServers { .. }
             | Self::ForeignKeys(_)
@@ -375,6 +382,7 @@ impl ApiError {
             Self::TaskFailed { .. } => "TaskFailed",
             Self::NotEnoughSpace(_) => "NotEnoughSpace",
             Self::NotEnoughMemory(_) => "NotEnoughMemory",
+            Self::KeysAtRisk { .. } => "KeysAtRisk",
             Self::EmptiesCache { .. } => "EmptiesCache",
             Self::EmptiesServers { .. } => "EmptiesServers",
             Self::ForeignKeys(_) => "ForeignKeys",

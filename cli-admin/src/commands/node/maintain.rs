@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use annulus_client::AdminClient;
-use annulus_membership::Mode;
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
 
@@ -20,18 +19,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub async fn run(global: &Global, admin: &AdminClient, args: MaintainArgs) -> Result {
     let MaintainArgs { ring, node, .. } = &args;
-    // The handover already loses the keys, so the check cannot wait until the node stops.
-    if args.time.is_some()
-        && !args.accept
-        && let Ok(view) = ring_view(admin, ring).await
-        && view.mode() == Mode::Cache
-        && view.rf > 1
-    {
-        let response = admin
-            .ok_to_restart(ring, std::slice::from_ref(node))
-            .await?;
-        super::restart::check_evictions(&response)?;
-    }
     let request = v1::MaintainRequest {
         request_id: admin.request_id(),
         ring: ring.to_string(),

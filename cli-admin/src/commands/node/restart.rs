@@ -260,7 +260,7 @@ pub async fn run(
 }
 
 /// Fails if a node that gives up its slots can lose keys that their other replicas have evicted.
-pub(super) fn check_evictions(response: &OkToRestartResponse) -> Result {
+fn check_evictions(response: &OkToRestartResponse) -> Result {
     match response.keys_at_risk.iter().find(|keys| keys.evicted) {
         Some(keys) => Err(Failure::refused(
             format!(

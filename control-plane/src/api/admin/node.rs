@@ -199,12 +199,42 @@ pub(super) fn drain_zone(request: &v1::DrainZoneRequest) -> Decoded {
     Ok(change_command(change, None, request.expected_layout_epoch))
 }
 
-pub(super) fn maintain(request: &v1::MaintainRequest) -> Decoded {
-    Ok(RingCommand::Maintain {
-        node: convert::node_id("node", &request.node)?,
+pub(super) async fn maintain(
+    admin: &Admin,
+    call: &Call,
+    mut request: v1::MaintainRequest,
+) -> Result<v1::MutationResponse, ApiError> {
+    let context = &admin.context;
+    let node = convert::node_id("node", &request.node)?;
+    let command = RingCommand::Maintain {
+        node: node.clone(),
         for_ms: request.for_ms,
         accept: request.accept,
-    })
+    };
+    let (id, name) = admin
+        .screen(call, &request.request_id, &request.ring, &command, false)
+        .await?;
+    let has_refills = context.read_state(|state| {
+        let ring = state.rings.get(&name);
+        ring.is_some_and(|ring| ring.refills_replicas())
+    });
+    if has_refills && request.for_ms.is_some() && !request.accept {
+        // Only the leader knows which replicas lack keys.
+        if let Place::Leader(leader) = call.place(context).await? {
+            request.request_id = convert::id128_bytes(id.0);
+            return forward!(admin, call, leader.maintain_node(request), Write);
+        }
+        await_members(context, call, |ring, _| *ring == name).await?;
+        super::store_checks::refresh(context, call, &name).await;
+        let slots = context.view_for(id, &name).and_then(|view| {
+            let reports = view.reports()?;
+            Some(restart::slots_with_only_copies(view.ring(), reports, &node))
+        });
+        if let Some(slots @ 1..) = slots {
+            return Err(ApiError::KeysAtRisk { node, slots });
+        }
+    }
+    admin.propose(call, id, name, command).await
 }
 
 pub(super) fn settle(_: &v1::SettleRequest) -> Decoded {

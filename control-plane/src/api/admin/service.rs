@@ -122,6 +122,7 @@ service! {
         set_balance(SetBalanceRequest) -> MutationResponse = balance::set;
         adopt_ring(AdoptRingRequest) -> MutationResponse = recovery::adopt;
         abort_change(AbortChangeRequest) -> MutationResponse = change::abort;
+        maintain_node(MaintainRequest) -> MutationResponse = node::maintain;
         join_node(JoinNodeRequest) -> MutationResponse = node::join;
         drain_node(DrainNodeRequest) -> MutationResponse = node::drain;
         replace_node(ReplaceNodeRequest) -> MutationResponse = node::replace;
@@ -158,7 +159,6 @@ service! {
         set_weight(SetWeightRequest) = node::set_weight, accept;
         set_zone(SetZoneRequest) = node::set_zone, accept;
         drain_zone(DrainZoneRequest) = node::drain_zone, accept;
-        maintain_node(MaintainRequest) = node::maintain;
         settle_transition(SettleRequest) = node::settle;
         drop_plan(PlanRequest) = plan::discard;
         abort_repartition(AbortRepartitionRequest) = repartition::abort;

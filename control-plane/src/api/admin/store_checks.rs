@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use annulus_membership::RingState;
 use annulus_proto::v1::NodeTask;
 use annulus_ring::{Availability, NodeId, RingName};
 use annulus_security::{Caller, Identity, Role};
@@ -23,18 +24,43 @@ fn task_for(caller: &Caller) -> NodeTask {
 
 /// Has the members of a ring that refills its replicas check their stores and report. Returns those that did not.
 pub(super) async fn run(context: &Context, call: &Call, ring: &RingName) -> BTreeSet<NodeId> {
+    let applies = |ring: &RingState, _: &NodeId| ring.refills_replicas();
+    ask(context, call, ring, task_for(&call.caller), applies).await
+}
+
+/// The same for every member of a cache whose store is another process. It starts no refill.
+pub(super) async fn refresh(context: &Context, call: &Call, ring: &RingName) -> BTreeSet<NodeId> {
+    let applies = |ring: &RingState, node: &NodeId| {
+        let registration = ring.registered(node);
+        ring.capabilities().recovers_lost_servers
+            && registration.is_some_and(|registration| registration.service.is_some())
+    };
+    ask(context, call, ring, NodeTask::CheckStore, applies).await
+}
+
+async fn ask(
+    context: &Context,
+    call: &Call,
+    ring: &RingName,
+    task: NodeTask,
+    applies: impl Fn(&RingState, &NodeId) -> bool,
+) -> BTreeSet<NodeId> {
     let mut unchecked: BTreeSet<NodeId> = context.read_state(|state| {
-        let ring = state.rings.get(ring).filter(|ring| ring.refills_replicas());
-        let members = ring.into_iter().flat_map(|ring| ring.members.values());
-        let up = members.filter(|member| member.availability == Availability::Up);
-        up.map(|member| member.node_id.clone()).collect()
+        let Some(ring) = state.rings.get(ring) else {
+            return BTreeSet::new();
+        };
+        let members = ring.members.values();
+        let asked = members.filter(|member| {
+            member.availability == Availability::Up && applies(ring, &member.node_id)
+        });
+        asked.map(|member| member.node_id.clone()).collect()
     });
     let results: Vec<_> = unchecked
         .iter()
         .filter_map(|node| {
             let result = context
                 .streams
-                .with_tasks(ring, node, |tasks| Some(tasks?.add(task_for(&call.caller))));
+                .with_tasks(ring, node, |tasks| Some(tasks?.add(task)));
             Some((node.clone(), result??))
         })
         .collect();

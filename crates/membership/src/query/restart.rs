@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use annulus_ring::NodeId;
+use annulus_ring::{Handle, NodeId, Slot};
 
 pub use crate::rules::restart::{Blocked, KeysAtRisk, Restart, batches, without};
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     model::{Rejection, RingState, external::Move},
     reports::{
         Reports,
-        gaps::{Gap, RingGaps},
+        gaps::{self, Gap, RingGaps},
     },
 };
 
@@ -177,6 +177,24 @@ fn add_keys_at_risk(
             exclude(answer, node);
         }
     }
+}
+
+/// Counts the slots in which another replica may lack keys of `node` that no refill will bring. O(slots x rf).
+#[must_use]
+pub fn slots_with_only_copies(ring: &RingState, reports: &Reports, node: &NodeId) -> usize {
+    let Some(own) = ring.handle(node) else {
+        return 0;
+    };
+    let ring_gaps = RingGaps::new(ring, reports);
+    let is_at_risk = |slot: &Slot| {
+        let lacks = |peer: &Handle| {
+            let pair = gaps::of(ring, reports, *peer).zip(gaps::of(ring, reports, own));
+            *peer != own && pair.is_some_and(|(peer, own)| peer.lacks_for_good(own, *slot))
+        };
+        let readers = ring_gaps.readers(*slot);
+        readers.contains(&own) && readers.iter().any(lacks)
+    };
+    ring.slots.slots().filter(is_at_risk).count()
 }
 
 /// The slots that a member owns beside other replicas, or is about to own. O(slots).

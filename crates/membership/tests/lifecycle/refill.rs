@@ -700,7 +700,12 @@ fn a_maintenance_hands_no_slot_to_a_replica_that_lacks_keys_unless_that_is_accep
         let mut world = cache(2);
         let before = owners(&world);
         maintain(&mut world, "a").unwrap();
+        let at_risk = |world: &World| {
+            restart::slots_with_only_copies(world.ring_state(), &world.reports, &id("a"))
+        };
+        assert_eq!(at_risk(&world), 0);
         lack_keys_of_a(&mut world, kind);
+        assert_eq!(at_risk(&world), share(&world, "a").0 as usize, "{kind}");
         pass_time(&mut world, 2_000);
         assert_eq!(owners(&world), before, "{kind}");
         let accepted = RingCommand::Maintain {
