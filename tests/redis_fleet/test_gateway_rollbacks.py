@@ -1,5 +1,6 @@
 """Servers fail around a rollback, and the entries of the other servers survive."""
 
+import pytest
 from harness.fleet import RING
 from harness.gateway_case import GatewayCase, frozen
 from harness.gateway_move import BALLAST, Move, bootstrap, current_step
@@ -34,6 +35,14 @@ class RollbackTest(GatewayCase):
         wait_until("slots to return", lambda: self.source in map(self.owner, BALLAST))
         self.assert_intact(healthy)
         self.assertEqual(self.client.call("SET", self.key_on(self.source), "v"), "OK")
+
+    @pytest.mark.long
+    def test_an_abort_asks_about_a_loss_that_no_agent_has_reported_yet(self) -> None:
+        with frozen(self.fleet.agents[self.source]):
+            self.fleet.restart_redis(self.source)
+            with self.assertRaisesRegex(RuntimeError, "--accept"):
+                self.move.abort()
+        self.assert_intact(list(BALLAST))
 
     def test_source_that_stalls_through_a_rollback_keeps_its_entries(self) -> None:
         with frozen(self.fleet.agents[self.source]):

@@ -112,8 +112,8 @@ impl Catalog {
     /// Reports that the store has lost the entries of its incoming slots in the transition of `view`, and can
     /// restore no more of them. The leader starts the transition again while the warm-up has time left.
     ///
-    /// After the switch, it reports the loss of the outgoing slots' entries. With one replica, a rollback then
-    /// needs the operator's confirmation.
+    /// After the switch, it reports the loss of the outgoing slots' entries. A rollback then needs the operator's
+    /// confirmation.
     pub fn report_purged(&self, view: &NodeView) {
         if let Some((guard, session)) = self.guard().zip(view.session()) {
             guard.add_warm_up_loss(session, |loss| loss.purged = true);

@@ -56,7 +56,10 @@ pub use condition::{advice, waiting_for};
 pub use health::{
     LivenessState,
     fleet::{OutageCause, joint_blocker},
-    risk::{at_risk_from_old_replicas, check_abort, check_rebuild_sources, slots_at_risk},
+    risk::{
+        at_risk_from_old_replicas, check_abort, check_abort_without, check_rebuild_sources,
+        slots_at_risk,
+    },
 };
 pub use model::*;
 pub use plan::plan_command;

@@ -1,12 +1,12 @@
 //! Listing, awaiting and aborting accepted changes.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use annulus_membership::{
-    ChangeId, Rejection, Reports, RequestId, RingCommand, advice, check_abort,
+    ChangeId, Rejection, Reports, RequestId, RingCommand, advice, check_abort_without,
 };
 use annulus_proto::{convert, v1};
-use annulus_ring::RingName;
+use annulus_ring::{NodeId, RingName, Step};
 use tokio::time::{Instant, sleep};
 
 use super::{Admin, reconnect::await_members, request_id_of, unknown_ring};
@@ -106,7 +106,19 @@ pub(super) async fn abort(
     }
     let deadline = Instant::now() + RECONNECT_GRACE;
     let accepted_risk = loop {
-        match abort_risk(admin, request_id, &name, change).await? {
+        let rolls_back = context.read_state(|state| {
+            let transition = state
+                .rings
+                .get(&name)
+                .and_then(|ring| ring.transition.as_ref());
+            transition.is_some_and(|transition| transition.step == Step::Switched)
+        });
+        // A store may have lost keys since its agent's last check.
+        let unchecked = match rolls_back && !request.accept {
+            true => super::store_checks::refresh(context, call, &name).await,
+            false => BTreeSet::new(),
+        };
+        match abort_risk(admin, request_id, &name, change, unchecked).await? {
             Some((Rejection::RestoresDeadNode { .. }, true))
                 if !request.accept && Instant::now() < deadline =>
             {
@@ -135,6 +147,7 @@ async fn abort_risk(
     request_id: RequestId,
     name: &RingName,
     change: ChangeId,
+    unchecked: BTreeSet<NodeId>,
 ) -> Result<Option<(Rejection, bool)>, ApiError> {
     let context = &admin.context;
     let Some(view) = context.view_for(request_id, name) else {
@@ -147,7 +160,8 @@ async fn abort_risk(
     let check = move || {
         let no_reports = Reports::default();
         let reports = view.reports().filter(|_| has_agents);
-        check_abort(view.ring(), change, reports.unwrap_or(&no_reports), now_ms)
+        let reports = reports.unwrap_or(&no_reports);
+        check_abort_without(view.ring(), change, reports, &unchecked, now_ms)
     };
     // The check of an external ring reads no report, and may compute a placement.
     let checked = if has_agents {

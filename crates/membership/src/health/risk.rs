@@ -7,7 +7,7 @@ use annulus_ring::{Handle, Member, NodeId, Slot, Step};
 
 use crate::{
     model::{ChangeId, ChangePhase, Rejection, RingState, Spans},
-    reports::{Reports, current},
+    reports::{Reports, current, gaps},
     rules::removal,
 };
 
@@ -105,18 +105,38 @@ pub fn check_rebuild_sources(
     }
 }
 
-/// Whether `node` reports that it has lost the entries of single replicas which have switched away from it.
+/// Whether `node` reports that it has lost entries of the replicas that have switched away from it.
 pub(crate) fn is_emptied(ring: &RingState, reports: &Reports, node: &NodeId) -> bool {
     let loss = current(ring, reports, node).and_then(|report| report.warm_up_loss);
     let soaking = ring.transition_at(Step::Switched);
-    ring.replication().rf == 1
-        && loss
-            .zip(soaking)
-            .is_some_and(|(loss, of)| loss.session == of.session() && loss.purged)
+    loss.zip(soaking)
+        .is_some_and(|(loss, of)| loss.session == of.session() && loss.purged)
+}
+
+fn cannot_read(ring: &RingState, reports: &Reports, node: &NodeId) -> bool {
+    let loss = current(ring, reports, node).and_then(|report| report.warm_up_loss);
+    loss.is_some_and(|loss| loss.rollback_dropped.unreadable > 0)
+}
+
+/// Counts the switched slots that a rollback would make `member` own again, without some of their keys.
+fn incomplete_returns(ring: &RingState, reports: &Reports, member: Handle) -> usize {
+    let soaking = ring.transition_at(Step::Switched);
+    let Some((transition, own)) = soaking.zip(gaps::of(ring, reports, member)) else {
+        return 0;
+    };
+    let returns = transition.target.iter().filter(|(slot, new)| {
+        let owner = new.first().filter(|owner| **owner != member);
+        let owner = owner.and_then(|owner| gaps::of(ring, reports, *owner));
+        ring.slots.list(**slot).first() == Some(&member)
+            && owner.is_some_and(|owner| {
+                own.dropped.contains(*slot) || own.is_worse_than(owner, **slot)
+            })
+    });
+    returns.count()
 }
 
 /// Checks that aborting `change` gives no replicas back to a node that is down or unresponsive, and no slots
-/// of a cache with one replica to a node that has lost their entries.
+/// of a cache to a node that lacks their entries.
 ///
 /// After the switch, every outgoing replica counts. Before it, only a node that was alive when it
 /// began to leave counts, so an abort remains the way out of a join that has lost its source.
@@ -130,6 +150,20 @@ pub fn check_abort(
     reports: &Reports,
     now_ms: u64,
 ) -> Result<(), Rejection> {
+    check_abort_without(ring, change, reports, &BTreeSet::new(), now_ms)
+}
+
+/// Like [`check_abort`], but does not count on the `unchecked` members, whose reports may be outdated.
+///
+/// # Errors
+/// As for [`check_abort`].
+pub fn check_abort_without(
+    ring: &RingState,
+    change: ChangeId,
+    reports: &Reports,
+    unchecked: &BTreeSet<NodeId>,
+    now_ms: u64,
+) -> Result<(), Rejection> {
     if ring.capabilities().has_movers {
         return super::external_abort::check(ring, change);
     }
@@ -141,8 +175,9 @@ pub fn check_abort(
     }
     let is_switched = transition.step == Step::Switched;
     // Only a node's report shows whether it has been emptied, and a new leader has none at first.
-    let needs_report =
-        is_switched && ring.replication().rf == 1 && ring.capabilities().may_drop_entries;
+    let needs_report = is_switched
+        && ring.capabilities().may_drop_entries
+        && (ring.replication().rf == 1 || ring.refills_replicas());
     for member in ring.members.values() {
         let node = &member.node_id;
         let health = reports.health(ring, member).at(now_ms);
@@ -164,6 +199,15 @@ pub fn check_abort(
                 });
             }
         }
+        if let ranges @ 1.. = incomplete_returns(ring, reports, member.handle) {
+            return Err(Rejection::RestoresEmptiedNode {
+                cannot_read: cannot_read(ring, reports, node),
+                node: node.clone(),
+                change,
+                ranges,
+            });
+        }
+        let dead = dead || unchecked.contains(node);
         let is_emptied = is_emptied(ring, reports, node);
         if !(is_emptied || dead && (is_switched || leaves && !ring.is_force_removed(node))) {
             continue;
@@ -179,9 +223,7 @@ pub fn check_abort(
             let node = node.clone();
             return Err(match is_emptied {
                 true => Rejection::RestoresEmptiedNode {
-                    cannot_read: current(ring, reports, &node)
-                        .and_then(|report| report.warm_up_loss)
-                        .is_some_and(|loss| loss.rollback_dropped.unreadable > 0),
+                    cannot_read: cannot_read(ring, reports, &node),
                     node,
                     change,
                     ranges,

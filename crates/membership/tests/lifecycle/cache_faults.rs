@@ -2,7 +2,7 @@
 
 use annulus_membership::{
     Change, ChangeId, ChangePhase, ColdMove, ForcedRemoval, Rejection, RingCommand, WarmUp,
-    balance::Cause, check_abort, reports::WarmUpLoss,
+    balance::Cause, check_abort, check_abort_without, reports::WarmUpLoss,
 };
 use annulus_ring::{FeatureLevel, Step, TransitionId};
 
@@ -160,6 +160,9 @@ fn a_rollback_to_an_emptied_node_needs_confirmation() {
     lose(&mut world, "x", true, 0);
     lose(&mut world, "a", false, 3);
     assert_eq!(check(&world), Ok(()));
+    let (ring, unchecked) = (world.ring_state(), [id("b")].into());
+    let unknown = check_abort_without(ring, join, &world.reports, &unchecked, world.now_ms);
+    assert!(matches!(unknown, Err(Rejection::RestoresDeadNode { .. })));
     lose(&mut world, "b", true, 0);
     let refused = check(&world);
     assert!(

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use annulus_membership::{
     Change, ChangePhase, ForcedRemoval, PinKind, Rejection, RingCommand, Spans, WarmUp,
     balance::Cause,
+    check_abort,
     condition::{Code, conditions},
     refill::{COLD_REPORT_MS, Loss},
     reports::WarmUpLoss,
@@ -631,6 +632,37 @@ fn a_rollback_to_an_emptied_replica_refills_it() {
     finish(&mut world);
     assert!(world.ring_state().members.contains_key(&id("a")));
     assert!(is_whole(&world));
+}
+
+#[test]
+fn a_rollback_to_a_former_owner_that_lacks_keys_needs_confirmation() {
+    for kind in ["dropped", "evicted", "purged"] {
+        let mut world = cache(2);
+        let change = world.drain("a").unwrap();
+        until_step(&mut world, Step::Switched);
+        let check =
+            |world: &World| check_abort(world.ring_state(), change, &world.reports, world.now_ms);
+        assert_eq!(check(&world), Ok(()));
+        let ring = world.ring_state();
+        let (session, slots) = (ring.last_transition.into(), ring.slots.slots().collect());
+        match kind {
+            "dropped" => entries(&mut world, "a").gaps.dropped = slots,
+            "evicted" => entries(&mut world, "a").gaps.has_evicted = true,
+            _ => {
+                node(&mut world, "a").warm_up_loss = Some(WarmUpLoss {
+                    session,
+                    purged: true,
+                    ..WarmUpLoss::default()
+                });
+            }
+        }
+        world.nodes_act();
+        let refused = check(&world);
+        assert!(
+            matches!(refused, Err(Rejection::RestoresEmptiedNode { .. })),
+            "{kind}: {refused:?}"
+        );
+    }
 }
 
 const LASTING_GAPS: [&str; 3] = ["skipped", "unsent", "evicted"];
