@@ -229,7 +229,8 @@ pub struct RemoveArgs {
     /// Confirm that the node is permanently lost (use `node drain` for a live node)
     #[arg(long, required = true)]
     pub dead: bool,
-    /// Allow replicas to span fewer zones, if the node is the last of its zone
+    /// Allow replicas to span fewer zones, if the node is the last of its zone. On a cache ring, also delete keys
+    /// that the ring did not write
     #[arg(long)]
     pub accept: bool,
     /// Confirmations for the forced removal.

@@ -79,9 +79,12 @@ async fn check_members(
     command: &RingCommand,
 ) -> Result<(), ApiError> {
     let leaving = match command {
-        // A join fills its own node, and the slots of a dead member lack a replica until it is removed.
+        // A join fills its own node. A removal carries its request's consent.
         RingCommand::Change { change, .. } | RingCommand::ChangeBySteps { change, .. }
-            if change.joiner().is_none() && change.forced_removal().is_none() =>
+            if change.joiner().is_none()
+                && change
+                    .forced_removal()
+                    .is_none_or(|(_, removal)| !removal.accepts_zone_loss) =>
         {
             change.vacates()
         }

@@ -1,4 +1,4 @@
-//! The keys that the stores of registered nodes hold, and that a join would delete.
+//! The keys that the stores of registered nodes hold, and that a move to them would delete.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +21,11 @@ impl ForeignKeys {
         if !ring.founded {
             self.first_unchecked = ring.next_change;
         }
+    }
+
+    /// Whether `node` holds any. A member deletes those in the slots that it receives.
+    pub(crate) fn are_on(&self, node: &NodeId) -> bool {
+        self.counts.contains_key(node)
     }
 
     /// The keys that `change` would delete on `node`, if there are any and the bootstrap has not covered them.

@@ -216,6 +216,17 @@ fn losses() -> [(WarmUpLoss, Cause); 6] {
 }
 
 #[test]
+fn a_server_with_foreign_keys_receives_no_slots() {
+    let mut fleet = Fleet::new(Measure::Bytes, 0);
+    for name in ["b", "c"] {
+        fleet.world.reports.set_foreign_keys(&id(name), 900);
+    }
+    fleet.reach(Step::Copying);
+    let receives = ["b", "c", "d"].map(|name| fleet.receives(&id(name)));
+    assert_eq!(receives, [false, false, true]);
+}
+
+#[test]
 fn each_measure_is_evened_out_and_a_join_keeps_the_result() {
     for by in MEASURES {
         let mut fleet = Fleet::new(by, 1_000);

@@ -97,3 +97,22 @@ fn a_queued_join_that_accepts_only_its_placement_is_refused() {
         ChangePhase::Refused(Rejection::ForeignKeys { .. })
     ));
 }
+
+#[test]
+fn a_dead_member_is_not_removed_automatically_while_another_holds_foreign_keys() {
+    let mut world = cache();
+    world.found(&["a", "b", "c"], true).unwrap();
+    let after_ms = Some(5_000);
+    world
+        .ring_command(RingCommand::AutoRemove { after_ms })
+        .unwrap();
+    world.run_to_rest();
+    world.reports.set_foreign_keys(&id("b"), 900);
+    world.falls_silent(&id("a"));
+    let is_member = |world: &World| world.ring_state().members.contains_key(&id("a"));
+    let until_ms = world.now_ms + 25_000;
+    world.run_until("the delay to pass", |world| world.now_ms >= until_ms);
+    assert!(is_member(&world));
+    world.reports.set_foreign_keys(&id("b"), 0);
+    world.run_until("the removal", |world| !is_member(world));
+}

@@ -71,6 +71,12 @@ pub(crate) fn removal(
     if !at_risk_from_old_replicas(ring, reports, member).is_empty() {
         return Err("it may hold writes that the other replicas lack".to_owned());
     }
+    let mut others = ring.members.keys().filter(|node| **node != member.node_id);
+    if let Some(holder) = others.find(|node| reports.foreign_keys.are_on(node)) {
+        return Err(format!(
+            "{holder} holds keys that the ring did not write, and would delete those in the slots that it receives"
+        ));
+    }
     let change = Change::Remove {
         node: member.node_id.clone(),
         // Confirm no risks, so a removal that could lose data is rejected.

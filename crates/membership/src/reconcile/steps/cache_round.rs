@@ -61,13 +61,14 @@ pub(super) fn plan(ring: &RingState, reports: &mut Reports) -> Option<Plan> {
     }))
 }
 
-/// Plans around the members that are full, are about to stop, or have made rounds fail.
+/// Plans around the members that are full, hold foreign keys, are about to stop, or have made rounds fail.
 fn restricted_plan(ring: &RingState, reports: &Reports, view: &Ring<'_>, room: Room) -> Plan {
     let (mut nodes, mut keepers) = (view.nodes.to_vec(), BTreeSet::new());
     for node in &mut nodes {
         let Some(member) = ring.by_handle(node.handle) else {
             continue;
         };
+        node.receives &= !reports.foreign_keys.are_on(&member.node_id);
         let failures = ring.balance.failures.get(&member.node_id);
         node.receives &= !failures.is_some_and(|failure| failure.bars_receiving());
         node.receives &= !reports
