@@ -4,10 +4,12 @@ import tempfile
 import unittest
 from pathlib import Path
 
+import pytest
 from harness.fleet import REDIS, RING, Fleet, running_fleet
 from harness.processes import wait_until
 
 KEYS = [f"key:{index}" for index in range(200)]
+UNSERVED = "on n1; a member(?s:.*)--accept"
 
 
 class ExistingKeysTest(unittest.TestCase):
@@ -41,9 +43,33 @@ class ExistingKeysTest(unittest.TestCase):
             fleet.run(f"apply -f {file} --accept")
             self.assertTrue(fleet.run(f"ring show {RING}")["founded"])
             fleet.wait_for_adoption()
-            self.assert_old_directory_guards_its_keys(fleet)
+            self.forget_consent(fleet)
+            with self.assertRaisesRegex(RuntimeError, UNSERVED):
+                fleet.run(f"node drain {RING} n2")
+            self.assertEqual(fleet.servers["n1"].exists(*KEYS), len(KEYS))
+            fleet.run(f"node drain {RING} n2 --accept")
 
-    def assert_old_directory_guards_its_keys(self, fleet: Fleet) -> None:
+    @pytest.mark.long
+    def test_the_removal_of_a_dead_node_needs_consent_too(self) -> None:
+        with running_fleet(slot_bits=4) as fleet:
+            fleet.add(REDIS, 2)
+            fleet.servers["n1"].mset(dict.fromkeys(KEYS, "v"))
+            fleet.run(f"ring bootstrap {RING} n1 n2 --accept")
+            fleet.wait_for_adoption()
+            self.forget_consent(fleet)
+            fleet.agents["n2"].kill()
+            wait_until(
+                "n2 to be marked down",
+                lambda: (
+                    not all(node.up for node in fleet.client.table().snapshot.members)
+                ),
+            )
+            with self.assertRaisesRegex(RuntimeError, UNSERVED):
+                fleet.run(f"node remove {RING} n2 --dead")
+            self.assertEqual(fleet.servers["n1"].exists(*KEYS), len(KEYS))
+            fleet.run(f"node remove {RING} n2 --dead --accept")
+
+    def forget_consent(self, fleet: Fleet) -> None:
         """An agent of 0.6.0 leaves no record of a consent."""
         fleet.agents["n1"].kill()
         fleet.agents["n1"].wait()
@@ -54,7 +80,3 @@ class ExistingKeysTest(unittest.TestCase):
             "the count",
             lambda: "n1 holds" in str(fleet.run(f"plan make {RING} drain n2")),
         )
-        with self.assertRaisesRegex(RuntimeError, "on n1; a member(?s:.*)--accept"):
-            fleet.run(f"node drain {RING} n2")
-        self.assertEqual(fleet.servers["n1"].exists(*KEYS), len(KEYS))
-        fleet.run(f"node drain {RING} n2 --accept")

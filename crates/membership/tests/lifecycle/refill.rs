@@ -14,8 +14,9 @@ use annulus_membership::{
 use annulus_ring::{Availability, FeatureLevel, Handle, Slot, Step};
 
 use super::{
-    availability::id,
+    availability::{id, run},
     cache_faults::BY_TIME,
+    restarts::directive_of,
     support::{World, entries::Entries, node::Node},
     warm_up,
 };
@@ -756,11 +757,10 @@ fn a_stopping_agent_hands_no_slot_to_a_replica_that_lacks_keys() {
         let mut world = cache(2);
         let before = share(&world, "a").1;
         lack_keys_of_a(&mut world, kind);
-        node(&mut world, "a").stopping_ms = Some(60_000);
-        world.run_until("the exit", |world| {
-            world.reports.node(&id("a")).unwrap().may_exit
+        run(&mut world, 3_000, |node, report| {
+            report.stopping_ms = (node == "a").then_some(60_000);
         });
-        pass_time(&mut world, 1_000);
+        assert!(directive_of(&mut world, "a").may_exit, "{kind}");
         let expected = if kind == "all evicted" { 0 } else { before };
         assert_eq!(share(&world, "a").1, expected, "{kind}");
     }

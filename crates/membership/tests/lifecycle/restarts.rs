@@ -36,7 +36,7 @@ fn ring(nodes: &[&str]) -> World {
     ring_of(FeatureLevel::NEWEST, World::config(5, 3), nodes)
 }
 
-fn directive_of(world: &mut World, node: &str) -> annulus_membership::Directive {
+pub(super) fn directive_of(world: &mut World, node: &str) -> annulus_membership::Directive {
     let ring = &world.state.rings[&world.ring];
     world.reports.see(&world.state, ring, world.now_ms);
     directive(&world.state, ring, &mut world.reports, &id(node))
