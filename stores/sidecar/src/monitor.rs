@@ -148,6 +148,11 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_service_has_state_to_copy_unless_it_says_otherwise() {
+        assert!(SingleThreaded(watch::Sender::default()).copies_state());
+    }
+
     /// A service that was healthy, and has just stopped responding.
     async fn blocked(
         id: Option<&'static str>,

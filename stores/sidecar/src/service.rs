@@ -63,10 +63,10 @@ pub trait Service: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Return true if you implement [`Self::prepare`]. On a ring without a warm-up, a move to this node then waits for
-    /// the operator instead of losing the state.
+    /// Whether the service has state to copy, which is the default. On a ring without a warm-up, a planned move to this
+    /// node then waits for the operator instead of losing the state.
     fn copies_state(&self) -> bool {
-        false
+        true
     }
 
     /// This node is now a replica of the slots. Requests for them may arrive before this call.
