@@ -55,7 +55,7 @@ impl Hook {
     }
 }
 
-fn source(lookup: &Lookup, slot: Slot) -> Option<Source> {
+pub(crate) fn source(lookup: &Lookup, slot: Slot) -> Option<Source> {
     let replicas = lookup.sets(slot).old.iter();
     replicas
         .filter_map(|handle| lookup.member(*handle))
@@ -144,7 +144,7 @@ impl<S: Service> Hooks<S> {
         let own = view.own.filter(|_| !input.left && !input.is_outdated);
         let member = own.and_then(|own| lookup.member(own));
         let is_up = member.is_some_and(|it| it.availability == Availability::Up);
-        let warming = input.preparing().filter(|_| self.shared.prepares());
+        let warming = input.preparing().filter(|_| self.shared.prepares(view));
         self.shared.prepared.send_if_modified(|prepared| {
             prepared.retain(|(session, slot)| {
                 self.delivered.get(slot) == Some(&Hook::Prepare(*session))

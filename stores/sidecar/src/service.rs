@@ -53,7 +53,8 @@ pub trait Service: Send + Sync + 'static {
 
     /// Replaces the state of incoming slots with a copy from `source`, which is `None` if no
     /// replica is up. The switch waits until this has succeeded for every slot that has a source, even past
-    /// the ring's warm-up limit. The future is dropped if the move is aborted. Not called without a warm-up, or with one of 0.
+    /// the ring's warm-up limit. The future is dropped if the move is aborted. Not called with a warm-up of 0. On a ring
+    /// without a warm-up, only a dead node's removal calls it.
     fn prepare(
         &self,
         batch: &Batch,

@@ -13,7 +13,11 @@ use annulus_agent::{EpochGuard, NodeView, Usage, cache::Catalog};
 use annulus_ring::{Availability, Endpoint, MemberState, SessionId, Slot, Step};
 use tokio::{sync::watch::Sender, time::Instant};
 
-use crate::{load::Meter, stops::Stop, warm_up::awaits_copies};
+use crate::{
+    load::Meter,
+    stops::Stop,
+    warm_up::{awaits_copies, has_live_source, replaces_dead_node},
+};
 
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
@@ -93,10 +97,15 @@ impl Shared {
         }
     }
 
-    /// Whether moves call `prepare`. A warm-up of 0 asks for moves without state.
-    pub fn prepares(&self) -> bool {
-        let guard = self.guard.get();
-        guard.is_some_and(|guard| guard.copies_slots() && !guard.warm_up_limit().is_zero())
+    /// Whether the transition of `view` calls `prepare`. A warm-up of 0 asks for moves without state.
+    pub fn prepares(&self, view: &NodeView) -> bool {
+        self.guard.get().is_some_and(|guard| {
+            if guard.copies_slots() {
+                !guard.warm_up_limit().is_zero()
+            } else {
+                self.copies_state && replaces_dead_node(view) && has_live_source(view)
+            }
+        })
     }
 
     /// The ring's number of slots, or 0 before the first view.

@@ -123,9 +123,9 @@ impl CacheStore for Shared {
             return no_records();
         }
         let view = Arc::new(view.clone());
-        // After the warm-up, the agent of a restarted sidecar may not ask for the copies any more.
-        let is_overdue =
-            self.prepares() && warm_up::awaits_copies(&view) && view.step() != Some(Step::Copying);
+        // The agent asks for the copies only during a warm-up, which a restarted sidecar may have missed.
+        let agent_asks = self.guard.wait().copies_slots() && view.step() == Some(Step::Copying);
+        let is_overdue = warm_up::awaits_copies(&view) && !agent_asks && self.prepares(&view);
         self.input.send_modify(|input| {
             if is_overdue {
                 input.warm_up = view.session();

@@ -6,7 +6,7 @@
 use annulus_agent::NodeView;
 use annulus_ring::{Availability, Slot, Step};
 
-use crate::shared::Shared;
+use crate::{hooks::source, shared::Shared};
 
 /// Whether this node is to receive the slot.
 pub(crate) fn is_incoming(view: &NodeView, slot: Slot) -> bool {
@@ -21,6 +21,28 @@ pub(crate) fn awaits_copies(view: &NodeView) -> bool {
         .is_some_and(|step| (Step::Copying..Step::Switched).contains(&step))
 }
 
+/// Whether the transition takes slots from a node that is down. It cannot wait for an operator to set a warm-up, because
+/// those slots may be unavailable. So it copies what the live nodes hold, even on a ring without one.
+pub(crate) fn replaces_dead_node(view: &NodeView) -> bool {
+    let Some(lookup) = view.lookup.as_ref().filter(|_| view.step().is_some()) else {
+        return false;
+    };
+    (0..).map(Slot).take(view.slot_count()).any(|slot| {
+        let losers = view.sets(slot).losers();
+        losers
+            .filter_map(|loser| lookup.member(loser))
+            .any(|member| member.availability != Availability::Up)
+    })
+}
+
+/// Whether this node is to receive a slot that it can copy from a live node.
+pub(crate) fn has_live_source(view: &NodeView) -> bool {
+    view.lookup.as_ref().is_some_and(|lookup| {
+        let mut slots = (0..).map(Slot).take(view.slot_count());
+        slots.any(|slot| is_incoming(view, slot) && source(lookup, slot).is_some())
+    })
+}
+
 /// Why the running transition must not switch, if the service lacks copies and a hook fails or half of the
 /// warm-up has passed.
 pub(crate) fn obstacle(shared: &Shared) -> Option<String> {
@@ -29,10 +51,10 @@ pub(crate) fn obstacle(shared: &Shared) -> Option<String> {
     if guard.is_exclusive() {
         return None;
     }
-    if !guard.copies_slots() {
+    if !guard.copies_slots() && !replaces_dead_node(&view) {
         return missing_warm_up(shared, &view);
     }
-    if !shared.prepares() || !awaits_copies(&view) {
+    if !shared.prepares(&view) || !awaits_copies(&view) {
         return None;
     }
     let (restarts, since) = {
@@ -58,20 +80,12 @@ pub(crate) fn obstacle(shared: &Shared) -> Option<String> {
 
 /// Why a ring without a warm-up must not move slots to a service that could copy them.
 fn missing_warm_up(shared: &Shared, view: &NodeView) -> Option<String> {
-    let lookup = view.lookup.as_ref()?;
     if !shared.copies_state || view.step()? >= Step::Switched {
         return None;
     }
-    let slots = || (0..).map(Slot).take(view.slot_count());
-    // A dead node's removal must not wait, because its slots are unavailable.
-    let replaces_dead_node = slots().any(|slot| {
-        let losers = view.sets(slot).losers();
-        losers
-            .filter_map(|loser| lookup.member(loser))
-            .any(|member| member.availability != Availability::Up)
-    });
+    let mut slots = (0..).map(Slot).take(view.slot_count());
     let ring = &view.ring;
-    (!replaces_dead_node && slots().any(|slot| is_incoming(view, slot))).then(|| {
+    slots.any(|slot| is_incoming(view, slot)).then(|| {
         format!(
             "the ring has no warm-up, so slots would move without their state. Abort the change and run \
              `annulus ring set {ring} --warm-up 10m`, or `--warm-up 0s` to accept that"

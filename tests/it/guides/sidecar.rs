@@ -282,6 +282,29 @@ async fn a_ring_without_a_warm_up_moves_slots_only_after_a_confirmation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long(services): needs python3"]
+async fn a_removal_copies_from_the_live_replicas_on_a_ring_without_a_warm_up() {
+    let (cluster, [n1, mut n2]) = bootstrap_with_replicas(2, "--slot-bits 4 --soak 0s").await;
+    let _ = run(&cluster, &format!("ring liveness {RING} --down-after 3s"))
+        .await
+        .done();
+    let n3 = Node::start(&cluster, "n3", "--hooks /annulus");
+    cluster.registered(RING, &["n3"]).await;
+    n2.agent.kill().await;
+    wait_for(&cluster, "n2 to be marked down", |show| {
+        let mut nodes = show["nodes"].as_array().into_iter().flatten();
+        nodes.any(|found| found["node"] == "n2" && found["down"] == true)
+    })
+    .await;
+
+    let replace = format!("node replace {RING} n2 n3 --dead --detach");
+    let _ = run(&cluster, &replace).await.done();
+    wait_until_active(&cluster, "n3").await;
+    assert!(n3.calls("prepare") > 0, "{}", n3.agent.tail());
+    assert_eq!(n1.calls("prepare"), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long(services): needs python3"]
 async fn a_member_that_has_rejoined_restarts_without_a_warning_of_old_state() {
     let (cluster, [mut n1, _n2]) = bootstrap("--warm-up 0s --soak 0s").await;
     n1.agent.signal("TERM");
