@@ -84,7 +84,8 @@ pub struct ApplyArgs {
     pub allow_drain: Vec<NodeId>,
     /// Allow a lower rf, unsafe quorums, too few initial nodes or zones, a node that holds every slot, or a
     /// join that deletes existing keys.
-    /// On a cache ring, also go on if keys are dropped or evicted, as on a full server
+    /// On a cache ring, also go on if keys are dropped or evicted, as on a full server, and turn on
+    /// automatic removal with one replica
     #[arg(long)]
     pub accept: bool,
     /// Create a missing ring even if another ring has a similar name or a node of the same name
@@ -181,6 +182,18 @@ async fn reconcile(
         let mut difference = compare(file, &ring, args.accept)?;
         check(&difference)?;
         lines.extend(declare(admin, &difference).await?);
+        if let Some(loss) = difference.removal_loss.take() {
+            // The ring has no state yet. After the bootstrap, this setting would need --accept.
+            let times = Times {
+                auto_remove: difference.times.auto_remove,
+                ..Times::default()
+            };
+            set_times(admin, name, &times).await?;
+            let is_set = |line: &&Line| line.action == Action::Set && line.name == "auto_remove";
+            lines.extend(difference.lines.iter().filter(is_set).cloned());
+            notes.push(loss);
+            ring = Projection::read(admin, name).await?;
+        }
         if !difference.bootstrap.is_empty() {
             let request = bootstrap_request(name, &difference.bootstrap, args.accept);
             match admin.found_ring(request).await {

@@ -16,6 +16,8 @@ mod settings;
 mod snapshots;
 pub mod warm_up;
 
+pub(crate) use settings::REMOVAL_LOSES_STATE;
+
 use std::{
     io::{self, Write},
     path::PathBuf,

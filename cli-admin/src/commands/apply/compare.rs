@@ -18,7 +18,7 @@ use super::{
 use crate::{
     commands::{
         plan::projection::{Projection, as_member},
-        ring::create::EXCLUSIVE_WINDOW_MS,
+        ring::{REMOVAL_LOSES_STATE, create::EXCLUSIVE_WINDOW_MS},
     },
     exit::{Failure, Result},
     input::balance::{DEFAULT_ROUND_MS, Measure, Mode},
@@ -58,6 +58,8 @@ pub struct Difference {
     pub vacated: Vec<String>,
     /// The consequences that need `--accept`.
     pub risks: Vec<String>,
+    /// Set if the file turns on automatic removal where that loses state. It is a risk once the ring is bootstrapped.
+    pub removal_loss: Option<String>,
 }
 
 /// The settings that change at once, without a transition.
@@ -451,6 +453,15 @@ pub fn compare(file: &RingFile, ring: &Projection, accept: bool) -> Result<Diffe
     if to.rf < from.rf {
         let risk = format!("rf would fall from {} to {}", from.rf, to.rf);
         difference.risks.push(risk);
+    }
+    let is_on = |limit: Option<Limit>| limit.is_some_and(|limit| limit.0.is_some());
+    let turns_on_removal = is_on(file.auto_remove) && !is_on(found.auto_remove);
+    if turns_on_removal && found.mode().kind() == RingKind::Cache && to.rf == 1 {
+        let loss = format!("auto_remove removes dead nodes without asking; {REMOVAL_LOSES_STATE}");
+        if ring.view.founded {
+            difference.risks.push(loss.clone());
+        }
+        difference.removal_loss = Some(loss);
     }
     let replication = (to != from).then(|| {
         let [rf, w, r] = [to.rf, to.w, to.r].map(u32::from);

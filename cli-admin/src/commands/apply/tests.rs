@@ -158,6 +158,37 @@ fn an_exclusive_ring_is_a_cache_with_one_replica_and_a_safety_window() {
 }
 
 #[test]
+fn turning_on_a_removal_that_loses_state_needs_a_confirmation() {
+    for (kind, rf, founded, before_ms, after, expected) in [
+        ("cache", 1, true, 0, "1h", "--accept"),
+        ("cache", 1, true, 5_000, "1h", ""),
+        ("cache", 1, true, 5_000, "off", ""),
+        ("cache", 1, false, 0, "1h", ""),
+        ("cache", 2, true, 0, "1h", ""),
+        ("durable", 1, true, 0, "1h", ""),
+    ] {
+        let ring = v1::RingStatus {
+            kind: kind.to_owned(),
+            rf,
+            w: rf,
+            r: 1,
+            founded,
+            auto_remove_ms: Some(before_ms),
+            ..status()
+        };
+        let found = difference(&format!("auto_remove = '{after}'"), "", ring).expect("comparable");
+        assert_eq!(needs("", &found), expected, "{found:?}");
+        assert_eq!(needs("--accept", &found), "");
+        assert!(
+            found
+                .risks
+                .iter()
+                .all(|risk| risk.contains("lose their state"))
+        );
+    }
+}
+
+#[test]
 fn the_redis_key_stands_for_the_settings_that_the_file_omits() {
     for (more, rf, warm_up_ms, removal) in [
         ("", 1, Some(600_000), Some(Limit(Some(5_000)))),

@@ -78,6 +78,10 @@ pub(super) async fn set_replication(
     follow(global, admin, asked, accepted, args.change.detach).await
 }
 
+/// What automatic removal costs on a cache ring with one replica.
+pub(crate) const REMOVAL_LOSES_STATE: &str = "each slot has one replica, so the slots of a removed node lose their state, even if the node was only \
+    unreachable";
+
 /// `annulus ring auto-remove`.
 #[derive(Debug, Args)]
 pub struct AutoRemoveArgs {
@@ -108,11 +112,7 @@ pub(super) async fn auto_remove(
         && view.kind == "cache"
         && view.rf == 1
     {
-        set.notes.push(
-            "each slot has one replica, so the slots of a removed node lose their state, even if the node was only \
-             unreachable"
-                .to_owned(),
-        );
+        set.notes.push(REMOVAL_LOSES_STATE.to_owned());
     }
     let what = match args.after {
         None => "set to keep dead nodes until an operator removes them",
