@@ -140,6 +140,7 @@ export interface RingNode {
   member: boolean;
   down: boolean;
   word: string | null;
+  heard_ms_ago: string | null;
   /** Set by the page. */
   unreachable?: boolean;
   linked: boolean | null;
