@@ -58,6 +58,8 @@ class Keep:
         except OSError:
             temporary.unlink(missing_ok=True)
             raise
+        if os.name == "nt":
+            return  # Windows cannot sync a directory.
         folder = os.open(self.directory, os.O_RDONLY)
         try:
             os.fsync(folder)

@@ -18,7 +18,9 @@ from typing import Any
 
 from .messages import MAX_MESSAGE_BYTES, SERVER_LIST
 
-if sys.platform != "win32":
+if sys.platform == "win32":
+    import msvcrt
+else:
     import fcntl
 
 _CHECKSUM_BYTES = 32
@@ -123,15 +125,27 @@ def _locked(path: Path) -> Iterator[bool]:
             path.parent.mkdir(parents=True, exist_ok=True)
             file = os.open(path, os.O_RDONLY | os.O_CREAT, 0o666)
             cleanup.callback(os.close, file)
-            while sys.platform != "win32" and not is_locked_elsewhere:
-                with contextlib.suppress(BlockingIOError):
-                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    # Closing is not enough if the process has forked meanwhile.
-                    cleanup.callback(fcntl.flock, file, fcntl.LOCK_UN)
-                    break
+            while not is_locked_elsewhere and not _try_lock(file, cleanup):
                 time.sleep(_LOCK_POLL)
                 is_locked_elsewhere = time.monotonic() > deadline
         yield is_locked_elsewhere
+
+
+def _try_lock(file: int, cleanup: contextlib.ExitStack) -> bool:
+    """Locks the file until ``cleanup`` ends, unless another process has locked it."""
+    if sys.platform == "win32":
+        with contextlib.suppress(PermissionError):
+            # The Go client locks the same first byte.
+            msvcrt.locking(file, msvcrt.LK_NBLCK, 1)
+            cleanup.callback(msvcrt.locking, file, msvcrt.LK_UNLCK, 1)
+            return True
+    else:
+        with contextlib.suppress(BlockingIOError):
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            # Closing is not enough if the process has forked meanwhile.
+            cleanup.callback(fcntl.flock, file, fcntl.LOCK_UN)
+            return True
+    return False
 
 
 def _replace(path: Path, data: bytes) -> None:
@@ -146,6 +160,8 @@ def _replace(path: Path, data: bytes) -> None:
         temporary.replace(path)
     finally:
         temporary.unlink(missing_ok=True)
+    if sys.platform == "win32":
+        return  # Windows cannot sync a directory.
     folder = os.open(path.parent, os.O_RDONLY)
     try:
         os.fsync(folder)

@@ -36,3 +36,18 @@ class RevocationsTest(unittest.TestCase):
         for client in clients:
             client.save()
         self.assertIn("relay/r3", learn(directory, 1))
+
+    def test_windows_saves_a_list_only_under_its_lock(self) -> None:
+        folder = tempfile.TemporaryDirectory()
+        self.addCleanup(folder.cleanup)
+        directory, msvcrt = Path(folder.name), mock.Mock()
+        windows = {"sys": mock.Mock(platform="win32"), "msvcrt": msvcrt}
+        with mock.patch.dict(vars(revocations), windows, _LOCK_TIMEOUT=0):
+            msvcrt.locking.side_effect = PermissionError
+            with self.assertLogs():
+                client = learn(directory, 3)
+            self.assertFalse((directory / f"{CLUSTER}.revocations").exists())
+            msvcrt.locking.side_effect = None
+            client.save()
+        msvcrt.locking.assert_called_with(mock.ANY, msvcrt.LK_UNLCK, 1)
+        self.assertIn("relay/r3", learn(directory, 1))
