@@ -83,6 +83,11 @@ class OccupiedServerTest(GatewayCase):
         fleet.run(f"ring liveness {RING} --down-after 3s")
         fleet.run(f"ring auto-remove {RING} --after 1s")
         fleet.agents["n2"].kill()
+        wait_until(
+            "the live server to be spared",
+            lambda: "start its agent" in str(findings(fleet)),
+        )
+        fleet.redis_process("n2").kill()
         wait_until("the removal", lambda: "node_auto_removed" in findings(fleet))
         fleet.voters[1].kill()
         fleet.voters[1].wait()

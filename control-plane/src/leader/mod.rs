@@ -4,6 +4,7 @@
 
 mod audit;
 pub(crate) mod confirm;
+mod ping;
 pub(crate) mod reconcile;
 pub(crate) mod registration;
 

@@ -21,7 +21,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{STALL_THRESHOLD, audit};
+use super::{STALL_THRESHOLD, audit, ping};
 use crate::{
     config::ms,
     context::{Context, clock::whole_ms, counters},
@@ -63,6 +63,8 @@ enum Done {
     Planned(RingName, Option<Planned>),
     /// The outcome of a ring-time tick, and the instant up to which the tick counts.
     Tick(Instant, Answer),
+    /// Whether a node's server answered a ping, and when the ping began.
+    Ping(RingName, NodeId, bool, u64),
 }
 
 /// A command that starts queued changes, and the layout epoch for which it was computed.
@@ -318,6 +320,7 @@ impl Reconciler {
             };
             let rate_limited = now < schedule.since + interval;
             let is_waiting = schedule.in_flight || now < schedule.not_before;
+            let mut pings = Vec::new();
             let step = self.context.read_state(|state| {
                 let ring = state.rings.get(&name)?;
                 schedule.batches = ring.batches.len() as u32;
@@ -325,6 +328,7 @@ impl Reconciler {
                     .streams
                     .sample_migration(&name, ring, state.ring_time_ms, now_ms);
                 self.context.streams.with_reports(&name, |reports| {
+                    pings = reports.due_pings(ring, now_ms);
                     if is_waiting {
                         // Propose nothing, but update the reports, from which the streams build
                         // directives.
@@ -334,6 +338,12 @@ impl Reconciler {
                     Some((next(state, &name, reports, now_ms)?, ring.layout_epoch))
                 })
             });
+            for (node, server) in pings {
+                let ring = name.clone();
+                self.tasks.spawn(async move {
+                    Done::Ping(ring, node, ping::answers(&server).await, now_ms)
+                });
+            }
             match step {
                 Some((Next::Propose(command), _)) if rate_limited && may_wait(&command) => {
                     // Do not delay the ring while handover batches run: slots stay sealed until they
@@ -487,6 +497,13 @@ impl Reconciler {
                 self.ticking = false;
                 if let Ok(Outcome::Applied(_)) = answer {
                     self.counted = until;
+                }
+            }
+            Ok(Done::Ping(ring, node, is_answered, began_ms)) => {
+                if self.rings.contains_key(&ring) {
+                    self.context.streams.with_reports(&ring, |reports| {
+                        reports.record_ping(&node, is_answered, began_ms);
+                    });
                 }
             }
             Err(error) => tracing::error!(%error, "reconciler task failed"),

@@ -16,6 +16,7 @@ pub(crate) mod loads;
 mod movers;
 mod node;
 mod pace;
+mod pings;
 mod probes;
 mod problems;
 mod refusals;
@@ -106,6 +107,7 @@ pub struct Reports {
     pub(crate) everyone_adopted: Epoch,
     pub(crate) assignments: Assignments,
     pub(crate) probes: Probes,
+    pub(crate) pings: pings::Pings,
     pub(crate) problems: problems::Problems,
     /// Whether the feature level lets single slots of a running owner fail over.
     pub(crate) by_slot: bool,

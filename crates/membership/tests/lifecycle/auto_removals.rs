@@ -5,7 +5,7 @@ use annulus_membership::{
     condition::{Code, conditions, removal_notices},
     reports::Severity,
 };
-use annulus_ring::FeatureLevel;
+use annulus_ring::{Endpoint, FeatureLevel};
 
 use super::{
     availability::{id, is_up},
@@ -252,5 +252,56 @@ fn a_node_is_spared_by_its_last_report_whatever_happened_before() {
         world.falls_silent(&id("a"));
         pass(&mut world, 90_000);
         assert_eq!(is_member(&world, "a"), keeps, "seed {seed}");
+    }
+}
+
+/// A cache whose node a has a server that outlives its agent.
+fn cache_with_server(rf: u8) -> World {
+    let (mut world, node) = (cache(FeatureLevel::NEWEST, rf), id("a"));
+    world.nodes.get_mut(&node).unwrap().outlives_agent = true;
+    let incarnation = world.ring_state().registered(&node).unwrap().incarnation;
+    let command = RingCommand::SetService {
+        node,
+        incarnation,
+        service: Some(Endpoint::new("a:6379").unwrap()),
+    };
+    world.ring_command(command).unwrap();
+    pass(&mut world, 2_000);
+    world
+}
+
+/// Lets time pass while the leader pings.
+fn ping(world: &mut World, seconds: u64, is_answered: bool) {
+    for _ in 0..seconds {
+        let (ring, now_ms) = (world.ring_state().clone(), world.now_ms);
+        for (node, _) in world.reports.due_pings(&ring, now_ms) {
+            world.reports.record_ping(&node, is_answered, now_ms);
+        }
+        pass(world, 1_000);
+    }
+}
+
+#[test]
+fn a_node_is_not_removed_while_its_server_answers_under_any_leader() {
+    let mut world = cache_with_server(1);
+    world.falls_silent(&id("a"));
+    ping(&mut world, 40, true);
+    world.new_leader();
+    ping(&mut world, 40, true);
+    ping(&mut world, 3, false);
+    assert!(sentence(&world, Code::AutoRemoveBlocked).contains("start its agent"));
+    ping(&mut world, 20, false);
+    assert!(!is_member(&world, "a"));
+}
+
+#[test]
+fn an_answer_does_not_save_a_replicated_or_unusable_server() {
+    let mut replicated = cache_with_server(2);
+    replicated.falls_silent(&id("a"));
+    let mut unusable = cache_with_server(1);
+    report(&mut unusable, "a", Some(Severity::Down));
+    for mut world in [replicated, unusable] {
+        ping(&mut world, 40, true);
+        assert!(!is_member(&world, "a"));
     }
 }

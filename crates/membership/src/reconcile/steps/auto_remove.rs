@@ -83,6 +83,9 @@ pub(crate) fn removal(
         removal: ForcedRemoval::default(),
     };
     decide::change(ring, &change, Some(ring.layout_epoch)).map_err(|why| why.to_string())?;
+    if let Some(reason) = reports.sign_of_life(&member.node_id) {
+        return Err(reason.to_owned());
+    }
     Ok(change)
 }
 
@@ -146,8 +149,11 @@ pub(crate) fn overdue<'a>(
         let down_ms = reports.down_ms(&member.node_id, now_ms)?;
         (down_ms >= after_ms).then_some((down_ms, member))
     });
-    // A member that may be rebooting must not delay the removal of another.
-    let is_due = |member: &Member| reboot_left_ms(ring, reports, member, now_ms).is_none();
+    // A member that may be rebooting or serving must not delay the removal of another.
+    let is_due = |member: &Member| {
+        reboot_left_ms(ring, reports, member, now_ms).is_none()
+            && reports.sign_of_life(&member.node_id).is_none()
+    };
     let (_, member) = overdue.max_by_key(|(down_ms, member)| (is_due(member), *down_ms))?;
     Some(member)
 }
