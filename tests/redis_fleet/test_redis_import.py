@@ -7,6 +7,7 @@ from contextlib import closing
 
 import import_scale
 import pytest
+from annulus.redis import RedisCache
 from flaky_relay import dropping_first
 from harness.fleet import REDIS_8, RING, running_fleet
 from harness.gateway_case import REDIS, frozen
@@ -153,11 +154,30 @@ class ImportTest(TlsCase):
 
     def test_importer_left_running_after_the_switch_replaces_nothing(self) -> None:
         importer = self.follow()
-        self.new.call("SET", KEYS[0], "new")
-        self.old.call("SET", KEYS[0], "old")
+        self.connect(self.gateway()).call("SET", KEYS[0], "new")
+        self.assert_stops(importer, KEYS[0], "new")
+
+    def assert_stops(self, importer: Importer, key: str, kept: str | None) -> None:
+        self.old.call("SET", key, "old")
         importer.result(REFUSED)
         self.assertIn("another client has written", importer.log())
-        self.assertEqual(self.new.call("GET", KEYS[0]), "new")
+        self.assertEqual(self.new.call("GET", key), kept)
+
+    def test_importer_does_not_undo_a_helpers_deletion(self) -> None:
+        importer = self.follow()
+        with closing(RedisCache(self.fleet.client, timeout=TIMEOUT)) as cache:
+            cache.delete(KEYS[0])
+        self.assert_stops(importer, KEYS[0], None)
+
+    @pytest.mark.long
+    def test_importer_does_not_replace_a_write_to_a_full_server(self) -> None:
+        importer = self.follow()
+        key = next(key for key in KEYS if self.owner(key) == "n1")
+        self.limit_target("noeviction")
+        self.fleet.servers["n1"].config_set("maxmemory", 1)
+        self.assertEqual(self.new.call("DEL", key), 1)
+        self.fleet.servers["n1"].config_set("maxmemory", 0)
+        self.assert_stops(importer, key, None)
 
     def test_signal_during_the_scan_copies_the_rest_of_the_pools_database(self) -> None:
         self.start_pool(REDIS, "redis_db: 2")
@@ -285,15 +305,18 @@ class ImportTest(TlsCase):
         self.complete(importer)
 
     @pytest.mark.long
-    def test_restarted_server_of_the_target_is_filled_again(self) -> None:
+    def test_restarted_server_of_the_target_needs_a_new_import(self) -> None:
         importer = self.follow()
         self.fleet.restart_redis("n2")
-        self.complete(importer)
+        importer.finish(REFUSED)
+        self.complete(self.follow("--overwrite"))
 
-    def test_flushed_target_is_filled_again(self) -> None:
+    def test_flush_stops_the_importer_even_on_servers_without_keys(self) -> None:
         importer = self.follow()
-        self.new.call("FLUSHDB")
-        self.complete(importer)
+        self.old.pipeline([("DEL", key) for key in KEYS])
+        wait_until("the deletions", self.is_equal)
+        self.assertEqual(self.new.call("FLUSHDB"), "OK")
+        self.assert_stops(importer, KEYS[0], None)
 
     def test_slow_copy_does_not_extend_a_deadline(self) -> None:
         self.via, self.ports, self.old = self.ports[0], self.ports[:1], self.servers[0]

@@ -165,7 +165,7 @@ fn failure(error: ImportError) -> Failure {
         ),
         ImportError::TargetInUse => Failure::refused(
             error,
-            "if the applications have switched, do not import again; otherwise stop that client, and pass --overwrite",
+            "if the applications have switched, do not import again; otherwise stop any such client, and pass --overwrite",
         ),
         ImportError::TargetIsSource => Failure::refused(
             error,

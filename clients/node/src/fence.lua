@@ -208,6 +208,8 @@ if op == 'set' or op == 'del' or conditional then
   end
   reply[3] = string.format('%.0f', version)
   if order ~= 'only' then redis.call('HSET', fence, 'v' .. slot, record or ARGV[3] .. ' ' .. reply[3]) end
+  -- Stops an importer, whose next copy could undo this write.
+  redis.pcall('HDEL', 'annulus:import', 'claim')
   -- A negative version only invalidates. If this fence were lost now, its lagging agent would
   -- rebuild one that admits writers who do not know the other replicas.
   if epoch > fenced then reply[3] = '-' .. reply[3] end

@@ -4,7 +4,7 @@ use annulus_agent::Usage;
 use redis::{InfoDict, cmd};
 
 use crate::{
-    fence::{COPY_KEY, FENCE_KEY, TAKEOVERS_KEY},
+    fence::{COPY_KEY, FENCE_KEY, IMPORT_KEY, TAKEOVERS_KEY},
     renames::RENAMES_KEY,
     server::{Server, ServerError},
 };
@@ -19,7 +19,7 @@ impl Server {
         self.with("read its load", |connection| {
             let info: InfoDict = cmd("INFO").arg("all").query(connection)?;
             let reserved: u64 = cmd("EXISTS")
-                .arg((FENCE_KEY, COPY_KEY, RENAMES_KEY, TAKEOVERS_KEY))
+                .arg((FENCE_KEY, COPY_KEY, IMPORT_KEY, RENAMES_KEY, TAKEOVERS_KEY))
                 .query(connection)?;
             let database = format!("db{}", self.database());
             // Memory and command counts cover the whole server.

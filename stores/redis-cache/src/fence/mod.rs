@@ -47,6 +47,10 @@ pub(crate) const FENCE_KEY: &str = "annulus:fence";
 /// The key of the Redis hash that lists the slots being copied to this server, and the keys that
 /// clients wrote meanwhile, which the copy must not overwrite.
 pub(crate) const COPY_KEY: &str = "annulus:copy";
+/// The key of the Redis hash whose only field, [`CLAIM`], is `ID EPOCH` of the import that may write to this server.
+/// Every other client's write deletes it.
+pub(crate) const IMPORT_KEY: &str = "annulus:import";
+pub(crate) const CLAIM: &str = "claim";
 /// The values of a slot's field in [`COPY_KEY`].
 const SOURCE: &str = "source";
 const INCOMING: &str = "1";
@@ -256,7 +260,7 @@ impl Fence {
         retire(server, None, holder)?;
         server.with("stop tracking writes", |connection| {
             cmd("UNLINK")
-                .arg((COPY_KEY, RENAMES_KEY, TAKEOVERS_KEY))
+                .arg((COPY_KEY, IMPORT_KEY, RENAMES_KEY, TAKEOVERS_KEY))
                 .exec(connection)
         })?;
         Ok(server.purge(|_| true)?)

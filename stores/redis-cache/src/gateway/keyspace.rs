@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     client::{is_down, member},
-    fence::addressee,
+    fence::{CLAIM, IMPORT_KEY, addressee},
     server::RESERVED_PREFIX,
 };
 
@@ -395,9 +395,46 @@ impl Ring {
         Ok(resp::integer(count))
     }
 
+    /// Gives every owner's claim to the import `id`, or with `None`, to no import. Tries each server once.
+    pub(super) async fn set_claim(
+        &self,
+        id: Option<u64>,
+        caller: Caller<'_>,
+    ) -> Result<(), Failure> {
+        let view = self.view()?;
+        let claim = id.map(|id| format!("{id} {}", view.lookup.epoch().0));
+        let bytes = match &claim {
+            Some(claim) => resp::strings(&["HSET", IMPORT_KEY, CLAIM, claim.as_str()]),
+            None => resp::strings(&["HDEL", IMPORT_KEY, CLAIM]),
+        };
+        let units = Tour::of(&view, Scope::Owners).nodes.iter().map(|node| {
+            let mut unit = Unit::new(view.lookup.clone(), *node, Slot(0), Access::Reserved);
+            unit.commands.push(Command::new(bytes.clone(), Kind::Write));
+            unit
+        });
+        let mut result = Ok(());
+        let note = |mut unit: Unit| {
+            let reason = match (unit.outcome, unit.commands[0].reply.take()) {
+                (Outcome::Done, Some(Ok(reply))) if !resp::is_error(&reply) => return,
+                (Outcome::Done, Some(Ok(reply))) => resp::error_text(&reply),
+                (Outcome::Refused { reason, .. } | Outcome::Failed(reason), _) => reason,
+                _ => "it did not answer".to_owned(),
+            };
+            let node = &member(&view.lookup, unit.node).node_id;
+            let reason = format!("the server of node {node}: {reason}");
+            result = Err(Failure::Unavailable(reason));
+        };
+        let mut lease = caller.lease.sibling();
+        self.exchange(&view, units, (caller.protocol, &mut lease), note)
+            .await;
+        result
+    }
+
     /// Deletes each key like a client, because a real flush would erase the fence. A server that fails does
     /// not keep the others' keys alive.
     pub(super) async fn flush(&self, caller: Caller<'_>) -> Result<Bytes, Failure> {
+        // A server without keys gets no deletion that would stop an importer. The scan reports servers that fail.
+        drop(self.set_claim(None, caller).await);
         let (mut next, mut result) = (Some(Cursor::default()), Ok(resp::OK));
         while let Some(from) = next {
             let page = self.page(from, Scope::Holders, &PAGE, caller).await?;

@@ -70,8 +70,6 @@ pub(super) struct Ring {
     pub stats: Stats,
     /// Whether a transaction or `RENAME` across slots is refused instead of split.
     pub is_multi_strict: bool,
-    /// When a client other than an importer last sent a write.
-    pub last_write: Cell<Option<Instant>>,
     /// Whether a server rejects the gateway, and no other is usable.
     pub is_locked_out: Cell<bool>,
     /// One for the owners, and one for all holders.
@@ -106,7 +104,6 @@ impl Ring {
             tours: Default::default(),
             stats: Stats::default(),
             is_multi_strict: config.strict_multi,
-            last_write: Cell::new(None),
             is_locked_out: Cell::new(false),
             view: RefCell::default(),
             backends: RefCell::default(),

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     RedisTls,
     client::SERVICE,
-    fence::{COPY_KEY, TAKEOVERS_KEY},
+    fence::{COPY_KEY, IMPORT_KEY, TAKEOVERS_KEY},
     renames::RENAMES_KEY,
     server::Server,
     usage::count,
@@ -110,7 +110,7 @@ impl Ring {
         let info: InfoDict = resp::decode(&ask(&["INFO", "memory", "keyspace"]).await?)?;
         // The fence exists, since the server has admitted the read. A gateway's ACL may lack `EXISTS`.
         let mut reserved = 1;
-        for key in [COPY_KEY, RENAMES_KEY, TAKEOVERS_KEY] {
+        for key in [COPY_KEY, IMPORT_KEY, RENAMES_KEY, TAKEOVERS_KEY] {
             reserved += u64::from(resp::decode::<i64>(&ask(&["PTTL", key]).await?) == Some(-1));
         }
         let url = self.context.url.replace(SERVICE, "service:6379");

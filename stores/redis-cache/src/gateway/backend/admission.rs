@@ -139,6 +139,11 @@ impl Fence {
         self.state.reloads
     }
 
+    /// Whether the server has owned `slot` ever since `epoch`.
+    pub(super) fn has_owned(&self, slot: Slot, epoch: u64) -> bool {
+        self.state.owned_since(slot) <= Some(epoch)
+    }
+
     pub(super) fn shares(&self, slot: Slot) -> bool {
         self.state.open(slot).is_some_and(|open| open.shared)
     }

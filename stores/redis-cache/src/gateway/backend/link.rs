@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     deadline::offset_of,
-    fence::{FENCE_KEY, HEAD, REVISION_KEY, SUMMARY, TOKEN},
+    fence::{CLAIM, FENCE_KEY, HEAD, IMPORT_KEY, REVISION_KEY, SUMMARY, TOKEN},
     gateway::{
         failure::Failure,
         resp::{self, Protocol},
@@ -40,6 +40,8 @@ static WATCH: LazyLock<Bytes> = LazyLock::new(|| resp::strings(&["WATCH", REVISI
 static READ_TOKEN: LazyLock<Bytes> = LazyLock::new(|| resp::strings(&["HGET", FENCE_KEY, TOKEN]));
 /// This deletion changes nothing, but fails wherever writes do.
 static TRY_WRITE: LazyLock<Bytes> = LazyLock::new(|| resp::strings(&["HDEL", FENCE_KEY, ""]));
+/// Stops an importer. It too fails wherever writes do.
+static END_IMPORT: LazyLock<Bytes> = LazyLock::new(|| resp::strings(&["HDEL", IMPORT_KEY, CLAIM]));
 
 pub(super) struct Link {
     pub wire: Wire,
@@ -72,6 +74,12 @@ fn sent(units: &mut [Unit]) -> impl Iterator<Item = &mut Unit> {
 
 fn all_sent(jobs: &mut [Job]) -> impl Iterator<Item = &mut Unit> {
     jobs.iter_mut().flat_map(|job| sent(&mut job.units))
+}
+
+/// Whether a client other than an importer has a write among the pending units.
+fn ends_import(jobs: &mut [Job]) -> bool {
+    let mut commands = pending(jobs).flat_map(Unit::live);
+    commands.any(|command| command.writes() && command.import.is_none())
 }
 
 /// Some servers let a script put a line break into an error, which then reads as two replies.
@@ -122,6 +130,7 @@ impl Link {
             if pending(jobs).next().is_none() {
                 return Ok(());
             }
+            self.check_claim(jobs).await?;
             let is_atomic = |unit: &mut Unit| unit.writes() || unit.is_atomic;
             if is_full || !pending(jobs).any(is_atomic) {
                 self.run_in_sequence(jobs).await?;
@@ -136,6 +145,45 @@ impl Link {
         }
         for unit in pending(jobs) {
             unit.outcome = self.refuse(unit, "its fence keeps changing");
+        }
+        Ok(())
+    }
+
+    /// Rejects an importer's writes unless it still has the server's claim. Watches the claim, so that a write
+    /// through another connection aborts the next transaction.
+    async fn check_claim(&mut self, jobs: &mut [Job]) -> io::Result<()> {
+        if !pending(jobs).any(|unit| unit.live().any(|command| command.is_import_write())) {
+            return Ok(());
+        }
+        self.wire.put(&["WATCH", IMPORT_KEY]);
+        self.wire.put(&["HGET", IMPORT_KEY, CLAIM]);
+        self.wire.flush().await?;
+        let (watched, reply) = (self.wire.reply().await?, self.wire.reply().await?);
+        if let Some(error) = [&watched, &reply]
+            .into_iter()
+            .find(|reply| resp::is_error(reply))
+        {
+            return Err(io::Error::other(resp::error_text(error)));
+        }
+        let claim = resp::decode::<Option<String>>(&reply).flatten();
+        let claim = claim.filter(|_| !ends_import(jobs)).and_then(|text| {
+            let (id, epoch) = text.split_once(' ')?;
+            id.parse::<u64>().ok().zip(epoch.parse::<u64>().ok())
+        });
+        for unit in pending(jobs) {
+            // A write to the slot's former owner ended only that server's claim.
+            let has_owned = |epoch| {
+                let fence = self.fence.as_ref();
+                fence.is_ok_and(|fence| fence.has_owned(unit.slot, epoch))
+            };
+            let holder = claim.and_then(|(id, epoch)| has_owned(epoch).then_some(id));
+            for command in unit.live() {
+                if command.is_import_write() && command.import != holder {
+                    command.reject(Err(Failure::refused(
+                        "INUSE the key may have been written since the import began",
+                    )));
+                }
+            }
         }
         Ok(())
     }
@@ -355,7 +403,9 @@ impl Link {
         if resp::error_code(tried) == b"READONLY" {
             return Err(replica());
         }
-        if self.wire.has_input() || !(tried == b":0\r\n" || resp::is_error(tried)) {
+        if self.wire.has_input()
+            || !(matches!(tried, b":0\r\n" | b":1\r\n") || resp::is_error(tried))
+        {
             return Err(out_of_step());
         }
         let is_valid = self.has_token(token);
@@ -387,12 +437,16 @@ impl Link {
             self.wire.reply().await?;
         }
         let reports = self.target.put_reports(&mut self.wire, pending(jobs));
+        let is_ending_import = ends_import(jobs);
+        if is_ending_import {
+            self.wire.out.extend_from_slice(&END_IMPORT);
+        }
         let loads_script = self.put_commands(jobs, false, stamps);
         self.wire.out.extend_from_slice(&TRY_WRITE);
         self.wire.out.extend_from_slice(&READ_TOKEN);
         let checks_role = self.flush().await?;
         self.target.read_reports(&mut self.wire, reports).await?;
-        if loads_script {
+        for _ in 0..usize::from(is_ending_import) + usize::from(loads_script) {
             self.wire.reply().await?;
         }
         self.read_replies(jobs).await?;
@@ -409,7 +463,10 @@ impl Link {
     ) -> io::Result<Option<Bytes>> {
         let reports = self.target.put_reports(&mut self.wire, pending(jobs));
         self.wire.out.extend_from_slice(b"*1\r\n$5\r\nMULTI\r\n");
-        self.wire.out.extend_from_slice(&TRY_WRITE);
+        self.wire.out.extend_from_slice(match ends_import(jobs) {
+            true => &END_IMPORT,
+            false => &TRY_WRITE,
+        });
         let loads_script = self.put_commands(jobs, true, false);
         // Last, so that it also proves that each command got its own reply.
         self.wire.out.extend_from_slice(&READ_TOKEN);
@@ -507,7 +564,8 @@ fn refuse_writes(jobs: &mut [Job], error: &Bytes) {
             unit.reject(error);
         }
         for command in unit.live().filter(|command| command.kind != Kind::Read) {
-            if code != b"OOM" || command.kind == Kind::Script {
+            // Only a transaction can make an importer's write depend on its claim.
+            if code != b"OOM" || command.kind == Kind::Script || command.import.is_some() {
                 command.reject(Ok(error.clone()));
             }
         }

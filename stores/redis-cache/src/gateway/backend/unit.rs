@@ -47,6 +47,8 @@ pub(crate) struct Command {
     pub is_rejected: bool,
     /// The reply of a former owner, if the command had to run again because its slot's new owner lacked the write.
     pub superseded: Option<Result<Bytes, Failure>>,
+    /// The import that sent the command, if any. Its writes run only while it has the server's claim.
+    pub import: Option<u64>,
 }
 
 impl Command {
@@ -58,6 +60,7 @@ impl Command {
             reply: None,
             is_rejected: false,
             superseded: None,
+            import: None,
         }
     }
 
@@ -67,6 +70,10 @@ impl Command {
 
     pub(crate) fn writes(&self) -> bool {
         matches!(self.kind, Kind::Write | Kind::Script)
+    }
+
+    pub(super) fn is_import_write(&self) -> bool {
+        self.writes() && self.import.is_some()
     }
 
     pub(crate) fn reject(&mut self, reply: Result<Bytes, Failure>) {

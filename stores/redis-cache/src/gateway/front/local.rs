@@ -29,7 +29,13 @@ pub(super) fn answer(
             ))
         }
         (b"ping" | b"echo" | b"time", _) => Err(Failure::arity(&quoted(name).to_string())),
-        (b"annulus.import", [age_ms]) => session.declare_import(age_ms),
+        (b"annulus.import", [id]) => {
+            session.import = resp::number(id);
+            session
+                .import
+                .map(|_| OK)
+                .ok_or_else(Failure::not_an_integer)
+        }
         (b"info", sections) => Ok(info::reply(session, sections)),
         // The key reports of `redis-cli` stop at any other error.
         (b"readonly", _) => Err(Failure::refused(

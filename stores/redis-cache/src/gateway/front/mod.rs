@@ -1,7 +1,6 @@
 //! Accepts clients, and turns their requests into commands on a ring.
 
 mod connection;
-mod import;
 mod info;
 mod inline;
 mod local;

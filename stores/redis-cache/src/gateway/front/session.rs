@@ -5,13 +5,7 @@ use std::rc::Rc;
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use super::{
-    Shared,
-    import::{self, Importing},
-    info, local,
-    request::Request,
-    round::Round,
-};
+use super::{Shared, info, local, request::Request, round::Round};
 use crate::gateway::{
     budget::{FREE_BYTES, Lease, Limit},
     failure::Failure,
@@ -44,7 +38,8 @@ pub(super) struct Session {
     pub protocol: Protocol,
     pub ring: Rc<Ring>,
     pub is_authenticated: bool,
-    pub importing: Option<Importing>,
+    /// The ID of the import that uses the connection, from `ANNULUS.IMPORT`.
+    pub import: Option<u64>,
     pub input: Frames,
     pub output: BytesMut,
     /// Whether the connection ends once the output is sent.
@@ -72,6 +67,7 @@ fn is_barrier(name: &[u8]) -> bool {
             | b"dbsize"
             | b"flushdb"
             | b"flushall"
+            | b"annulus.claim"
     )
 }
 
@@ -83,7 +79,7 @@ impl Session {
             protocol: Protocol::Resp2,
             ring: shared.databases[&0].clone(),
             is_authenticated: shared.passwords.is_none(),
-            importing: None,
+            import: None,
             input: Frames::of_requests(),
             output: BytesMut::new(),
             is_closing: false,
@@ -283,14 +279,14 @@ impl Session {
                     table.find(name, &request.args)?,
                     self.shared.scripts.borrow_mut(),
                 );
-                if spec.writes {
-                    import::admit_write(&self.ring, self.importing)?;
-                }
                 let words = request.args.len();
                 round.add(request, spec, (&view.lookup, self.protocol), &mut scripts)?
                     + words * size_of::<Bytes>()
             }
         };
+        for op in &mut round.ops[before..] {
+            op.command.import = self.import;
+        }
         added += COMMAND_BYTES * (round.ops.len() - before).max(1);
         let Some(Transaction { lease, .. }) = &mut self.transaction else {
             return Ok(added);
@@ -345,13 +341,16 @@ impl Session {
                 Err(Failure::not_atomic("rename", "--strict-multi"))
             }
             (b"rename", [from, to]) => {
-                import::admit_write(&self.ring, self.importing)?;
                 self.ring.count_keys([from, to]);
                 // Otherwise every `EXEC` would allocate its state.
                 Box::pin(self.ring.rename(from, to, caller)).await
             }
             (b"scan", [_, ..]) => self.ring.scan(args, caller).await,
             (b"keys", [pattern]) => self.ring.keys(pattern, caller).await,
+            (b"annulus.claim", [id]) => {
+                let id = resp::number(id).ok_or_else(Failure::not_an_integer)?;
+                self.ring.set_claim(Some(id), caller).await.map(|()| OK)
+            }
             (b"dbsize", []) => self.ring.size(caller).await,
             (b"flushdb" | b"flushall", _) if args.len() > 1 || !args.iter().all(is_mode) => {
                 Err(Failure::syntax())

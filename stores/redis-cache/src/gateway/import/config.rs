@@ -126,9 +126,10 @@ pub enum ImportError {
     /// The target has keys, and overwriting them is not allowed.
     #[error("the target already has keys")]
     TargetHasKeys,
-    /// Another client has written through the target's gateway, so further copies could replace newer values.
+    /// Another client has written to the target, or may have done so unnoticed, so further copies could replace newer values.
     #[error(
-        "another client has written to the target, so the import has stopped to keep its writes"
+        "another client has written to the target, or one of its servers has restarted or taken over \
+         slots, so the import has stopped to keep any new writes"
     )]
     TargetInUse,
     /// Both sides use one server. Tracking covers all its databases, so each copy would cause another.

@@ -1,11 +1,6 @@
 //! Connections that send only what twemproxy understands, and whose errors name the peer.
 
-use std::{
-    cell::Cell,
-    fmt::Display,
-    io,
-    time::{Duration, Instant},
-};
+use std::{cell::Cell, fmt::Display, io, time::Duration};
 
 use annulus_security::tokio_rustls::TlsConnector;
 use bytes::Bytes;
@@ -26,8 +21,8 @@ pub(super) struct Endpoint {
     tls: RedisTls,
     connector: Option<TlsConnector>,
     timeout: Duration,
-    /// For the target: when the import began. The gateway refuses its writes once another client has written since.
-    pub began: Cell<Option<Instant>>,
+    /// For the target, once it is claimed: the import's ID.
+    import: Cell<Option<u64>>,
 }
 
 impl Endpoint {
@@ -49,7 +44,7 @@ impl Endpoint {
             tls: files.clone(),
             connector: connector.transpose().map_err(|it| invalid(&it))?,
             timeout,
-            began: Cell::new(None),
+            import: Cell::new(None),
         })
     }
 
@@ -99,11 +94,18 @@ impl Endpoint {
             (_, None) => (),
         }
         connection.select(settings.db()).await?;
-        if let Some(began) = self.began.get() {
-            let age_ms = began.elapsed().as_millis().to_string();
-            connection.call::<()>(&["ANNULUS.IMPORT", &age_ms]).await?;
+        if let Some(id) = self.import.get() {
+            let id = id.to_string();
+            connection.call::<()>(&["ANNULUS.IMPORT", &id]).await?;
         }
         Ok(connection)
+    }
+
+    /// Makes each server of the target refuse later connections' writes once another client has written to it.
+    pub(super) async fn claim(&self) -> Result {
+        let (mut connection, id) = (self.connect().await?, fastrand::u64(..));
+        self.import.set(Some(id));
+        connection.call(&["ANNULUS.CLAIM", &id.to_string()]).await
     }
 }
 

@@ -91,9 +91,10 @@ impl Import {
     pub async fn run(&self) -> Result {
         let probes = Probes::choose(self).await?;
         let first = self.begin_pass(&probes).await?;
-        if !self.config.overwrite && self.target_has_keys().await? {
-            return Err(ImportError::TargetHasKeys);
-        }
+        // The first check leaves a running import its claim, and the second finds writes from before this claim.
+        self.check_empty().await?;
+        self.target.claim().await?;
+        self.check_empty().await?;
         for (server, tracker) in self.servers.iter().zip(&first.0.trackers) {
             self.check_formats(server).await?;
             if first.0.survey.skips(tracker) {
@@ -124,6 +125,13 @@ impl Import {
         let mut progress = self.progress.borrow().clone();
         self.backlog.borrow().describe(&mut progress);
         progress
+    }
+
+    async fn check_empty(&self) -> Result {
+        match !self.config.overwrite && self.target_has_keys().await? {
+            true => Err(ImportError::TargetHasKeys),
+            false => Ok(()),
+        }
     }
 
     fn enter(&self, phase: Phase) {

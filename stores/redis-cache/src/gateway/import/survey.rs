@@ -1,6 +1,6 @@
 //! Finds the servers behind both proxies, by sending a read-only script to a fixed sample of names.
 
-use std::{cell::RefCell, collections::HashMap, time::Instant};
+use std::{cell::RefCell, collections::HashMap};
 
 use redis::InfoDict;
 use tracing::warn;
@@ -106,7 +106,6 @@ impl Probes {
         if import.servers.len() > 1 && import.via.info().await?.is_some_and(is_server) {
             return Err(ImportError::NotProxy);
         }
-        import.target.began.set(Some(Instant::now()));
         let servers = info.get("annulus_servers").unwrap_or(import.servers.len());
         let target = Probe::choose(&import.target, servers).await?;
         Ok(Self {
