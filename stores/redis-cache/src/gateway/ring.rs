@@ -9,7 +9,7 @@ use std::{
 };
 
 use annulus_client::Client;
-use annulus_ring::{Endpoint, Handle, Lookup};
+use annulus_ring::{Availability, Endpoint, Handle, Lookup, Member, MemberState};
 use annulus_util::Backoff;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use smallvec::SmallVec;
@@ -85,6 +85,18 @@ fn place(lookup: &Lookup, node: Handle) -> Option<(String, Endpoint)> {
     Some((addressee(lookup.snapshot(), node), service))
 }
 
+/// The members that were serving `before`, and have been removed since. A client that follows the epochs first sees
+/// such a member marked down or draining.
+fn vanished<'a>(before: &'a [Member], now: &'a [Member]) -> impl Iterator<Item = &'a Member> {
+    before.iter().filter(move |old| {
+        let is_same =
+            |new: &Member| new.node_id == old.node_id && new.incarnation == old.incarnation;
+        old.state == MemberState::Active
+            && old.availability == Availability::Up
+            && !now.iter().any(is_same)
+    })
+}
+
 fn spans_slots(lookup: &Lookup, ops: &[Op], positions: &[usize]) -> bool {
     let keys = positions.iter().flat_map(|at| &ops[*at].keys);
     let mut slots = keys.map(|key| lookup.slot(key));
@@ -121,6 +133,18 @@ impl Ring {
         let mut view = self.view.borrow_mut();
         if let Some(view) = view.as_ref().filter(|it| Arc::ptr_eq(&it.lookup, &lookup)) {
             return Ok(view.clone());
+        }
+        if let Some(before) = view.as_ref() {
+            for node in vanished(
+                &before.lookup.snapshot().members,
+                &lookup.snapshot().members,
+            ) {
+                warn!(
+                    ring = %self.client.ring(),
+                    node = %node.node_id,
+                    "the gateway learned late of a node's removal; if it was cut off together with that node, reads may have been stale and writes lost"
+                );
+            }
         }
         let members = lookup.snapshot().members.iter();
         let places = Vec::from_iter(members.filter_map(|node| place(&lookup, node.handle)));
@@ -314,5 +338,41 @@ impl Ring {
             last = Some(view);
         }
         paid.bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_ring::{Incarnation, NodeId, Weight, Zone};
+
+    use super::*;
+
+    #[test]
+    fn a_removal_is_reported_only_if_the_node_seemed_to_serve() {
+        let serving = Member {
+            node_id: NodeId::new("n1").unwrap(),
+            incarnation: Incarnation(1),
+            handle: Handle::NONE,
+            zone: Zone::new("z").unwrap(),
+            weight: Weight::new(1).unwrap(),
+            endpoint: Endpoint::new("n1:1").unwrap(),
+            state: MemberState::Active,
+            availability: Availability::Up,
+        };
+        let [mut down, mut draining, mut rejoined] = [(); 3].map(|()| serving.clone());
+        down.availability = Availability::Down;
+        draining.state = MemberState::Draining;
+        rejoined.incarnation = Incarnation(2);
+        for (before, now, expected) in [
+            (&serving, None, 1),
+            (&serving, Some(&rejoined), 1),
+            (&serving, Some(&down), 0),
+            (&down, None, 0),
+            (&draining, None, 0),
+        ] {
+            let now: Vec<_> = now.into_iter().cloned().collect();
+            let found = vanished(std::slice::from_ref(before), &now);
+            assert_eq!(found.count(), expected, "{before:?}");
+        }
     }
 }
