@@ -1,10 +1,6 @@
 //! One node: its storage, its handlers and its start.
 
-use std::{
-    fs::{File, Permissions},
-    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
-    path::Path,
-};
+use std::path::Path;
 
 use annulus_shard::{
     BoxError, Bytes, Change, Config, Shard, Slot, Storage, Visitor, client::Client,
@@ -14,6 +10,7 @@ use tokio::net::TcpListener;
 use tonic::{Request, Response, Status};
 
 use crate::api::{Counts, Keys, counter_server};
+use crate::file;
 
 type Result<T = ()> = std::result::Result<T, BoxError>;
 type Reply = std::result::Result<Response<Counts>, Status>;
@@ -28,12 +25,7 @@ pub struct Disk(Database);
 impl Disk {
     /// Opens or creates the file, and closes it to other users.
     pub fn open(path: &Path) -> Result<Self> {
-        let mut options = File::options();
-        let file: File = options.append(true).create(true).mode(0o600).open(path)?;
-        let mode: u32 = file.metadata()?.permissions().mode();
-        if mode & 0o007 != 0 {
-            file.set_permissions(Permissions::from_mode(mode & 0o770))?;
-        }
+        file::create_private(path)?;
         let disk = Self(Database::builder().set_cache_size(32 << 20).create(path)?);
         disk.commit(RECORDS, &[])?; // Creates the table.
         Ok(disk)
@@ -78,7 +70,7 @@ impl Storage for Disk {
     }
 
     fn apply(&self, slot: Slot, changes: &[Change]) -> Result {
-        self.commit(slot, changes).or_else(crate::exit_after)
+        self.commit(slot, changes).or_else(file::exit_after)
     }
 
     fn load_records(&self) -> Result<Option<Bytes>> {
