@@ -46,6 +46,10 @@ const LATER_COMMANDS: &[(&str, &str)] = &[
         "ExternalCommand::Detour",
         r#"{"Ring":{"ring":"r","command":{"External":{"Detour":{"transition":1,"goals":[]}}}}}"#,
     ),
+    (
+        "RefillCommand::EnableWithoutWarmUp",
+        r#"{"Ring":{"ring":"r","command":{"Refill":"EnableWithoutWarmUp"}}}"#,
+    ),
 ];
 
 /// Lists an enum's variants as `name::Variant`. Serde quotes them after the unknown one in its error.
