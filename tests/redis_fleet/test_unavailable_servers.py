@@ -143,6 +143,8 @@ class OccupiedServerTest(GatewayCase):
         client, keys = self.connect(self.gateway()), {f"k{it}" for it in range(500)}
         client.pipeline([("SET", key, "v") for key in keys])
         fleet.run(f"ring liveness {RING} --down-after 60s")
+        with self.assertRaisesRegex(RuntimeError, "--accept.*--keep-on-restart"):
+            fleet.run(f"node maintain {RING} n1 --for 5m")
         fleet.run(f"node maintain {RING} n1 --for 5m --accept")
         fleet.wait_for_adoption()
         cursor, page = client.call("SCAN", 0)

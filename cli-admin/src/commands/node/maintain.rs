@@ -26,7 +26,10 @@ pub async fn run(global: &Global, admin: &AdminClient, args: MaintainArgs) -> Re
         for_ms: args.time.map(millis),
         accept: args.accept,
     };
-    let mut answer = admin.maintain_node(request).await?;
+    let mut answer = match admin.maintain_node(request).await {
+        Ok(answer) => answer,
+        Err(error) => return Err(name_loss(admin, ring, error.into()).await),
+    };
     let mut what = match args.time.map(millis) {
         Some(ms) => format!("{node} is in maintenance for {}", render::span(ms)),
         None => format!("{node} is no longer in maintenance"),
@@ -46,6 +49,22 @@ pub async fn run(global: &Global, admin: &AdminClient, args: MaintainArgs) -> Re
         what += " and can be stopped";
     }
     render::print(global.output, &Done::new(ring, what, &answer))
+}
+
+/// On a cache with one replica, `--accept` can cost the node's entries as well as an outage.
+async fn name_loss(admin: &AdminClient, ring: &RingName, failure: Failure) -> Failure {
+    if failure.reason.as_deref() == Some("TooManyAway")
+        && let Ok(view) = ring_view(admin, ring).await
+        && view.kind == "cache"
+        && !view.exclusive
+        && view.rf == 1
+    {
+        return failure.with_more_advice(
+            "a restart can then lose the node's entries, and empties a Redis server that saves to \
+             disk unless its agent runs with --keep-on-restart",
+        );
+    }
+    failure
 }
 
 /// Waits until the node owns no slot that has another replica and, unless the operator `accepts` the loss
