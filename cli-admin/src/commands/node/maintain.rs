@@ -60,7 +60,7 @@ async fn name_loss(admin: &AdminClient, ring: &RingName, failure: Failure) -> Fa
         && view.rf == 1
     {
         return failure.with_more_advice(
-            "a restart can then lose the node's entries, and empties a Redis server that saves to \
+            "A restart can then lose the node's entries, and empties a Redis server that saves to \
              disk unless its agent runs with --keep-on-restart",
         );
     }
