@@ -23,6 +23,9 @@ pub(crate) struct MemoryCache {
 }
 
 impl CacheStore for MemoryCache {
+    /// Entries are filed by key, so slot numbers may change.
+    const FOLLOWS_DOUBLING: bool = true;
+
     fn catalog(&self) -> &Catalog {
         &self.catalog
     }

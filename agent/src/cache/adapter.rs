@@ -213,9 +213,17 @@ impl<C: CacheStore> RangeStore for C {
         remove(self, |slot, copy| copy == retained && slots.contains(&slot))
     }
 
-    /// Entries stay in place, and the agent reopens the replicas under their new numbers. Retained
+    /// Entries stay in place if the store allows that, and the agent reopens the replicas under their new numbers. Retained
     /// entries are purged first, or they could become live again.
     fn split(&self, _: u8, _: SlotOf) -> Result {
+        if !C::FOLLOWS_DOUBLING {
+            let catalog = self.catalog();
+            let slots: BTreeSet<Slot> = catalog.replicas().keys().map(|(slot, _)| *slot).collect();
+            if !slots.is_empty() {
+                let view = catalog.require_view("purge entries")?;
+                CacheStore::purge(self, &view, &slots)?;
+            }
+        }
         remove(self, |_, copy| matches!(copy, Copy::Retained(_)))?;
         self.catalog().change(Replicas::clear)?;
         self.catalog().terms().clear();
@@ -340,7 +348,55 @@ impl<C: CacheStore> RangeStore for C {
         CacheStore::refresh_reports(self, may_refill)
     }
 
+    fn follows_doubling(&self) -> bool {
+        C::FOLLOWS_DOUBLING
+    }
+
     fn foreign_keys(&self) -> Result<u64> {
         CacheStore::foreign_keys(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{cache::Entries, guard::EpochGuard};
+
+    /// A cache with every default, which records the slots that it purges.
+    #[derive(Default)]
+    struct BySlot(Catalog, Mutex<BTreeSet<Slot>>);
+
+    impl CacheStore for BySlot {
+        fn catalog(&self) -> &Catalog {
+            &self.0
+        }
+
+        fn scan(&self, _: &NodeView, _: Slot) -> Result<Entries> {
+            Ok(Box::new(std::iter::empty()))
+        }
+
+        fn restore(&self, _: &NodeView, _: Slot, _: Vec<(Bytes, Bytes)>) -> Result {
+            Ok(())
+        }
+
+        fn purge(&self, _: &NodeView, slots: &BTreeSet<Slot>) -> Result {
+            self.1.lock().unwrap().extend(slots);
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_doubling_purges_a_cache_that_does_not_follow_it() {
+        let (cache, slots) = (BySlot::default(), [Slot(0), Slot(3)]);
+        assert!(!cache.follows_doubling());
+        let view = NodeView::unknown("r".parse().unwrap(), "n1".parse().unwrap());
+        cache.0.follow(EpochGuard::detached(view));
+        cache.open_live(&slots).unwrap();
+        cache.split(3, Arc::new(|_| Slot(0))).unwrap();
+        assert_eq!(*cache.1.lock().unwrap(), BTreeSet::from(slots));
     }
 }

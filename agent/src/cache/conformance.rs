@@ -68,7 +68,7 @@ pub fn run<S: Subject>(open: impl Fn() -> S) -> Report {
         ),
         (
             "doubling",
-            "entries outlive a doubling of the slots",
+            "with FOLLOWS_DOUBLING, entries outlive a doubling of the slots",
             Move::doubling,
         ),
     ];
@@ -219,6 +219,9 @@ impl<S: Subject> Move<S> {
     }
 
     fn doubling(&self) -> Outcome {
+        if !self.source.store().follows_doubling() {
+            return Ok(());
+        }
         self.bootstrap()?;
         let (store, bits) = (self.source.store(), SLOT_BITS + 1);
         let doubled = NodeView {

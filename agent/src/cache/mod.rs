@@ -31,9 +31,6 @@ pub type Entries = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StoreError>> +
 /// Send each write to [`NodeView::available_write_set`]. That leaves out the nodes that are marked down, so
 /// the agent of such a node [purges](Self::purge) the slots that may have missed writes.
 ///
-/// Entries must outlive a doubling of the slots. A store that files them by slot number must renumber them in
-/// [`Self::begin_epoch`], when [`NodeView::converted`] changes.
-///
 /// Calls may block, run concurrently and be repeated. After an error, the agent retries.
 pub trait CacheStore: Send + Sync + 'static {
     /// Whether the store fills incoming slots through [`Self::warm_up`]. It then tracks their
@@ -43,6 +40,11 @@ pub trait CacheStore: Send + Sync + 'static {
     /// Whether the store deletes the entries that may have missed writes by itself, before it serves them.
     /// The agent then calls [`Self::purge`] only for slots that this node no longer holds.
     const PURGES_ITSELF: bool = false;
+
+    /// Whether the entries stay correct when the slots double. That is so if the store files them by key alone, or
+    /// renumbers them in [`Self::begin_epoch`] when [`NodeView::converted`] changes. Otherwise a doubling needs the
+    /// operator's confirmation, and the agent purges every slot first.
+    const FOLLOWS_DOUBLING: bool = false;
 
     /// The catalog that this store was created with.
     fn catalog(&self) -> &Catalog;

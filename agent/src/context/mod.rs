@@ -150,6 +150,11 @@ impl Shared {
         });
         let board = Board::default();
         board.adopted(known.adopted);
+        // The handshake can precede the first sample.
+        let telemetry = Telemetry::default();
+        telemetry.sample.send_modify(|sample| {
+            sample.load.doubling_empties_store = !store.follows_doubling();
+        });
         board.limit(config.copy_limits.bytes_in.map_or(0, NonZeroU64::get));
         let status = AgentStatus {
             incarnation: known.incarnation,
@@ -169,7 +174,7 @@ impl Shared {
             guard,
             board,
             metrics,
-            telemetry: Telemetry::default(),
+            telemetry,
             channels: Channels::new(config.dial.for_nodes(&config.ring)),
             serving: Arc::new(Semaphore::new(SERVED_AT_ONCE)),
             serving_whole: Arc::new(Semaphore::new(SERVED_AT_ONCE)),

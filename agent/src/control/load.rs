@@ -85,6 +85,7 @@ pub(crate) async fn sample(shared: Arc<Shared>) {
                 foreign_keys: foreign_keys.unwrap_or(0),
                 foreign_keys_unknown: foreign_keys.is_none(),
                 memory_room_bytes,
+                doubling_empties_store: !shared.store.inner().follows_doubling(),
                 ..v1::Load::default()
             },
             requests: total,

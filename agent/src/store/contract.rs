@@ -384,6 +384,12 @@ pub trait RangeStore: Send + Sync + 'static {
         Ok(0)
     }
 
+    /// Whether [`Self::split`] keeps the records, as only a cache may fail to do. Otherwise the leader refuses to double
+    /// the slots unless the operator accepts the loss. Must not block.
+    fn follows_doubling(&self) -> bool {
+        true
+    }
+
     /// For a cache that reports lost slots: checks now whether it has lost any, and reports them before it
     /// returns. The leader asks for this before it lets another node restart.
     /// With `may_refill`, a restart is intended, so the store should also ask for a refill of the slots that lack keys.

@@ -34,6 +34,8 @@ enum Bug {
 struct Cache(MemoryCache, Option<Bug>);
 
 impl CacheStore for Cache {
+    const FOLLOWS_DOUBLING: bool = true;
+
     fn catalog(&self) -> &Catalog {
         self.0.catalog()
     }

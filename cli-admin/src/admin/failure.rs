@@ -146,6 +146,7 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
              describes; to delete them, retry with --accept"
         }
         "EmptiesServers" => "if a node is absent, start it and repeat the command; to give up the entries, add --accept",
+        "EmptiesStore" => "to keep them, the store must set CacheStore::FOLLOWS_DOUBLING; to delete them, retry with --accept",
         "EndpointTaken" => "restart the node with a different --advertise",
         "NotRegistered" => {
             "start the node first; `annulus node list RING` lists \

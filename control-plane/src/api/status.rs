@@ -214,6 +214,9 @@ pub(crate) enum ApiError {
     /// A new hash would delete every entry of a cache.
     #[error("a new hash deletes every entry of the cache {ring}")]
     EmptiesCache { ring: RingName },
+    /// A doubling of the slots would delete the entries of a member's cache store.
+    #[error("the store of {node} cannot keep its entries when the slots double")]
+    EmptiesStore { node: NodeId },
     /// An adoption would empty the servers of a cache.
     #[error("ring {ring} stays in recovery: {effect}")]
     EmptiesServers { ring: RingName, effect: String },
@@ -315,6 +318,7 @@ impl ApiError {
             | Self::NotEnoughMemory(_)
             | Self::KeysAtRisk { .. }
             | Self::EmptiesCache { .. }
+            | Self::EmptiesStore { .. }
             | Self::EmptiesServers { .. }
             | Self::ForeignKeys(_)
             | Self::KeysUnknown(_)
@@ -384,6 +388,7 @@ impl ApiError {
             Self::NotEnoughMemory(_) => "NotEnoughMemory",
             Self::KeysAtRisk { .. } => "KeysAtRisk",
             Self::EmptiesCache { .. } => "EmptiesCache",
+            Self::EmptiesStore { .. } => "EmptiesStore",
             Self::EmptiesServers { .. } => "EmptiesServers",
             Self::ForeignKeys(_) => "ForeignKeys",
             Self::KeysUnknown(_) => "KeysUnknown",

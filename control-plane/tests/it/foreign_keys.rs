@@ -163,6 +163,32 @@ async fn a_new_hash_for_a_cache_needs_consent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_doubling_that_empties_a_store_needs_consent() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    cluster.init().await;
+    create_cache(&cluster).await;
+    let mut admin = cluster.admin(1);
+    let by_slot = v1::Load {
+        doubling_empties_store: true,
+        ..load(5, 0)
+    };
+    let _a = start(&cluster, "a", by_slot).await;
+    let founded = within("bootstrap", admin.found_ring(found(&["a"]))).await;
+    founded.unwrap();
+    let double = |accept| v1::ConvertRequest {
+        request_id: fresh_id(),
+        ring: "r".to_owned(),
+        double: true,
+        accept,
+        ..Default::default()
+    };
+    let refused = within("convert", admin.convert_ring(double(false))).await;
+    assert_eq!(cause(&refused.unwrap_err()).0, "EmptiesStore");
+    let accepted = within("convert", admin.convert_ring(double(true))).await;
+    accepted.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_whose_target_lacks_memory_needs_consent() {
     let cluster = Cluster::start(1, |_| {}).await;
     cluster.init().await;

@@ -2684,6 +2684,9 @@ pub struct Load {
     /// The bytes that a copy can add before the store drops or evicts keys. Absent = unlimited or unknown.
     #[prost(uint64, optional, tag = "15")]
     pub memory_room_bytes: ::core::option::Option<u64>,
+    /// A doubling of the slots deletes the entries of the node's cache store.
+    #[prost(bool, tag = "20")]
+    pub doubling_empties_store: bool,
 }
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct HotRange {

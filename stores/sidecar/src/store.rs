@@ -29,6 +29,8 @@ impl CacheStore for Shared {
     const WARMS_ITSELF: bool = true;
     /// `commit_epoch` has the service delete those slots.
     const PURGES_ITSELF: bool = true;
+    /// Every hook call states the slot count.
+    const FOLLOWS_DOUBLING: bool = true;
 
     fn catalog(&self) -> &Catalog {
         &self.catalog

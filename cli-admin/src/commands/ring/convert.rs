@@ -52,7 +52,8 @@ pub struct ConvertArgs {
     /// copies pause at its reserve
     #[arg(long, conflicts_with_all = ["keys", "abort"])]
     pub ignore_space: bool,
-    /// Cache rings: let --hash delete every entry, or a new layout drop keys that it cannot copy
+    /// Cache rings: let --hash delete every entry, --double empty a store that cannot follow it, or a
+    /// new layout drop keys that it cannot copy
     #[arg(long)]
     pub accept: bool,
     /// Whether to wait, and the expected layout epoch.

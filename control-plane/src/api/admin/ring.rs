@@ -125,12 +125,41 @@ pub(super) async fn convert(
             return Err(ApiError::EmptiesCache { ring: name });
         }
     }
+    if request.double
+        && config.capabilities().may_drop_entries
+        && !request.accept
+        && super::space::is_new_and_valid(admin, request_id, &name, &command)
+    {
+        Box::pin(check_stores_follow_doubling(admin, call, &name)).await?;
+    }
     if !request.ignore_space {
         super::space::check(admin, call, request_id, &name, &command).await?;
     }
     admin
         .propose_change(call, request_id, name, command, request.accept)
         .await
+}
+
+/// Fails if a doubling would empty a member's store, or if a new leader cannot tell yet.
+async fn check_stores_follow_doubling(
+    admin: &Admin,
+    call: &Call,
+    name: &RingName,
+) -> Result<(), ApiError> {
+    let status = foreign_keys::leader_status(admin, call, name).await?;
+    for member in status.nodes.iter().filter(|node| node.member) {
+        let node = convert::node_id("node", &member.node_id)?;
+        match status.node_load.get(&member.node_id) {
+            Some(load) if load.doubling_empties_store => {
+                return Err(ApiError::EmptiesStore { node });
+            }
+            None if crate::health::is_presumed_up(member) => {
+                return Err(ApiError::NodesReconnecting(node));
+            }
+            Some(_) | None => {}
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn pin(request: &v1::PinRequest) -> Decoded {

@@ -327,6 +327,7 @@ impl RedisStore {
 impl CacheStore for RedisStore {
     /// The fence does so in `begin_epoch`, because clients reach Redis without the agent.
     const PURGES_ITSELF: bool = true;
+    const FOLLOWS_DOUBLING: bool = true;
 
     fn catalog(&self) -> &Catalog {
         &self.inner.catalog
