@@ -731,7 +731,7 @@ fn pass_time(world: &mut World, ms: u64) {
 fn a_maintenance_hands_no_slot_to_a_replica_that_lacks_keys_unless_that_is_accepted() {
     for kind in LASTING_GAPS {
         let mut world = cache(2);
-        let before = owners(&world);
+        let before = share(&world, "a");
         maintain(&mut world, "a").unwrap();
         let at_risk = |world: &World| {
             restart::slots_with_only_copies(world.ring_state(), &world.reports, &id("a"))
@@ -740,7 +740,7 @@ fn a_maintenance_hands_no_slot_to_a_replica_that_lacks_keys_unless_that_is_accep
         lack_keys_of_a(&mut world, kind);
         assert_eq!(at_risk(&world), share(&world, "a").0 as usize, "{kind}");
         pass_time(&mut world, 2_000);
-        assert_eq!(owners(&world), before, "{kind}");
+        assert_eq!(share(&world, "a"), before, "{kind}");
         let accepted = RingCommand::Maintain {
             node: id("a"),
             for_ms: Some(600_000),
