@@ -85,7 +85,7 @@ class RetainedRows(PostgresCase):
                 self.source.sql(CASCADE)
 
     def test_a_cascade_fires_no_trigger_for_an_old_row(self) -> None:
-        self.source.sql("""CREATE TABLE outbox (id int);
+        self.source.sql("""CREATE TABLE outbox (id int); GRANT ALL ON outbox TO PUBLIC;
             CREATE FUNCTION announce() RETURNS trigger LANGUAGE plpgsql AS
                 'BEGIN INSERT INTO outbox VALUES (OLD.id); RETURN OLD; END';
             CREATE TRIGGER changed AFTER UPDATE ON seats FOR EACH ROW EXECUTE FUNCTION announce();
