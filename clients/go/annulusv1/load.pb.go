@@ -42,8 +42,10 @@ type Load struct {
 	ForeignKeysUnknown bool `protobuf:"varint,8,opt,name=foreign_keys_unknown,json=foreignKeysUnknown,proto3" json:"foreign_keys_unknown,omitempty"`
 	// The bytes that a copy can add before the store drops or evicts keys. Absent = unlimited or unknown.
 	MemoryRoomBytes *uint64 `protobuf:"varint,15,opt,name=memory_room_bytes,json=memoryRoomBytes,proto3,oneof" json:"memory_room_bytes,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// A doubling of the slots deletes the entries of the node's cache store.
+	DoublingEmptiesStore bool `protobuf:"varint,20,opt,name=doubling_empties_store,json=doublingEmptiesStore,proto3" json:"doubling_empties_store,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *Load) Reset() {
@@ -137,6 +139,13 @@ func (x *Load) GetMemoryRoomBytes() uint64 {
 		return *x.MemoryRoomBytes
 	}
 	return 0
+}
+
+func (x *Load) GetDoublingEmptiesStore() bool {
+	if x != nil {
+		return x.DoublingEmptiesStore
+	}
+	return false
 }
 
 type HotRange struct {
@@ -509,7 +518,7 @@ var File_annulus_v1_load_proto protoreflect.FileDescriptor
 const file_annulus_v1_load_proto_rawDesc = "" +
 	"\n" +
 	"\x15annulus/v1/load.proto\x12\n" +
-	"annulus.v1\"\xd1\x03\n" +
+	"annulus.v1\"\x87\x04\n" +
 	"\x04Load\x12\x17\n" +
 	"\x04keys\x18\x01 \x01(\x04H\x00R\x04keys\x88\x01\x01\x12\x19\n" +
 	"\x05bytes\x18\x02 \x01(\x04H\x01R\x05bytes\x88\x01\x01\x123\n" +
@@ -522,7 +531,8 @@ const file_annulus_v1_load_proto_rawDesc = "" +
 	"room_bytes\x18\x06 \x01(\x04H\x04R\troomBytes\x88\x01\x01\x12!\n" +
 	"\fforeign_keys\x18\a \x01(\x04R\vforeignKeys\x120\n" +
 	"\x14foreign_keys_unknown\x18\b \x01(\bR\x12foreignKeysUnknown\x12/\n" +
-	"\x11memory_room_bytes\x18\x0f \x01(\x04H\x05R\x0fmemoryRoomBytes\x88\x01\x01B\a\n" +
+	"\x11memory_room_bytes\x18\x0f \x01(\x04H\x05R\x0fmemoryRoomBytes\x88\x01\x01\x124\n" +
+	"\x16doubling_empties_store\x18\x14 \x01(\bR\x14doublingEmptiesStoreB\a\n" +
 	"\x05_keysB\b\n" +
 	"\x06_bytesB\x16\n" +
 	"\x14_requests_per_secondB\r\n" +
