@@ -255,6 +255,8 @@ async fn slots_do_not_switch_while_prepare_fails_even_after_the_warm_up() {
 #[ignore = "needs python3"]
 async fn a_ring_without_a_warm_up_moves_slots_only_after_a_confirmation() {
     let (cluster, _nodes) = bootstrap("--slot-bits 4 --soak 0s").await;
+    let turn_off = format!("ring set {RING} --warm-up off");
+    let _ = run(&cluster, &turn_off).await.done();
     let n3 = Node::start(&cluster, "n3", "--hooks /annulus");
     cluster.registered(RING, &["n3"]).await;
     let join = format!("node join {RING} n3 --detach -o json");

@@ -15,7 +15,10 @@ use annulus_ring::{
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{
-    commands::{plan::projection::Projection, ring::redis},
+    commands::{
+        plan::projection::Projection,
+        ring::{create::CACHE_WARM_UP_MS, redis},
+    },
     exit::{Failure, Result},
     input::config::as_flag,
     input::{
@@ -256,6 +259,8 @@ impl RingFile {
             file.warm_up.get_or_insert(Limit(Some(redis::WARM_UP_MS)));
             file.auto_remove
                 .get_or_insert(Limit(Some(redis::AUTO_REMOVE_MS)));
+        } else if file.mode() == RingMode::Cache {
+            file.warm_up.get_or_insert(Limit(Some(CACHE_WARM_UP_MS)));
         }
         file
     }

@@ -189,6 +189,18 @@ fn turning_on_a_removal_that_loses_state_needs_a_confirmation() {
 }
 
 #[test]
+fn a_new_cache_has_a_warm_up_unless_its_file_turns_it_off() {
+    for (settings, warm_up_ms) in [
+        ("kind = 'cache'", Some(86_400_000)),
+        ("kind = 'cache'\nwarm_up = 'off'", None),
+        ("", None),
+    ] {
+        let (request, _) = creation(&file(settings, ""), false).expect("valid");
+        assert_eq!(request.warm_up.map(|warm_up| warm_up.limit_ms), warm_up_ms);
+    }
+}
+
+#[test]
 fn the_redis_key_stands_for_the_settings_that_the_file_omits() {
     for (more, rf, warm_up_ms, removal) in [
         ("", 1, Some(600_000), Some(Limit(Some(5_000)))),

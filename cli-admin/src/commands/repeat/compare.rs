@@ -282,8 +282,8 @@ fn settings(args: &CreateArgs, view: &RingView) -> Vec<String> {
     };
     let warm_up = view.warm_up.clone().unwrap_or_default();
     // The server chooses an exclusive ring's default warm-up, and how it behaves in isolation.
-    // Any warm-up satisfies --redis, so that a setup script still passes after `ring set`.
-    let accepts_any = args.exclusive || (args.redis && view.warm_up.is_some());
+    // Any warm-up satisfies a command that names none, so that a setup script still passes after `ring set`.
+    let accepts_any = !args.redis || view.warm_up.is_some();
     let compares_warm_up = !accepts_any || args.warm_up.is_some();
     let asked_warm_up = asked.warm_up.unwrap_or_default();
     [

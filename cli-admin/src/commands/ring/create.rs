@@ -22,6 +22,10 @@ use crate::{
 /// not know the mode refuses them instead of creating a plain cache ring.
 pub const EXCLUSIVE_WINDOW_MS: u64 = 10_000;
 
+/// The time limit of a cache's warm-up, unless it is for Redis or exclusive. The warm-up ends with its copy, and the
+/// entries that it has not copied by then are dropped, so the limit is far above what a copy takes.
+pub const CACHE_WARM_UP_MS: u64 = 86_400_000;
+
 const INITIALIZATION_WAIT: Duration = Duration::from_secs(2);
 
 /// `annulus ring create`.
@@ -95,7 +99,7 @@ pub struct CreateArgs {
     #[arg(long, value_enum, default_value_t = Kind::Durable)]
     #[arg(default_value_ifs = [("exclusive", "true", "cache"), ("redis", "true", "cache")])]
     pub kind: Kind,
-    /// Cache only: maximum warm-up time of incoming replicas [default: no warm-up; 10m with --redis or --exclusive]
+    /// Cache only: maximum warm-up time of incoming replicas [default: 24h; 10m with --redis or --exclusive]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub warm_up: Option<Duration>,
     /// Cache only: end the warm-up early at this many hits per 1,000 lookups
@@ -143,7 +147,10 @@ pub fn create_request(args: &CreateArgs) -> v1::CreateRingRequest {
     let w = args.w.unwrap_or(args.rf / 2 + 1);
     let r = args.r.unwrap_or((args.rf + 1).saturating_sub(w));
     let default_window = args.exclusive.then_some(EXCLUSIVE_WINDOW_MS);
-    let default_warm_up = args.redis.then_some(redis::WARM_UP_MS);
+    let default_warm_up = match args.redis {
+        true => Some(redis::WARM_UP_MS),
+        false => (args.kind == Kind::Cache && !args.exclusive).then_some(CACHE_WARM_UP_MS),
+    };
     let warm_up_ms = args.warm_up.map(millis).or(default_warm_up);
     v1::CreateRingRequest {
         request_id: Default::default(),
