@@ -72,6 +72,7 @@ async fn the_redis_settings_can_be_overridden_changed_and_repeated() {
     let cluster = Cluster::start(crate::BINARY).await;
     for (line, code, text) in [
         ("ring create r --redis --kind durable", 2, "implies"),
+        ("ring create r --redis --stop-when-isolated", 2, "directly"),
         ("ring create r --redis --exclusive", 2, "cannot be used"),
         ("ring create r --kind cache --hit-ratio 9", 2, "--warm-up"),
         ("ring create r --redis --hit-ratio 900", 0, "created"),

@@ -329,6 +329,11 @@ fn token_count(file: &RingFile, layout: &str, found: Option<u32>) -> Result<Opti
 /// The request that creates the file's ring, and what else a missing ring needs.
 pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest, Difference)> {
     let file = &file.for_new_ring();
+    if file.redis == Some(true) && file.stop_when_isolated == Some(true) {
+        let problem =
+            "stop_when_isolated cannot stop Redis servers, because clients reach them directly";
+        return Err(Failure::usage(problem, CORRECT_FILE));
+    }
     let mut difference = Difference::default();
     difference.add(Action::Create, &file.ring);
     let external = file.is_external();

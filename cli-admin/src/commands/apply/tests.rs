@@ -201,6 +201,12 @@ fn a_new_cache_has_a_warm_up_unless_its_file_turns_it_off() {
 }
 
 #[test]
+fn a_new_redis_ring_cannot_promise_to_stop_when_isolated() {
+    let file = file("redis = true\nstop_when_isolated = true", "");
+    assert!(creation(&file, false).is_err());
+}
+
+#[test]
 fn the_redis_key_stands_for_the_settings_that_the_file_omits() {
     for (more, rf, warm_up_ms, removal) in [
         ("", 1, Some(600_000), Some(Limit(Some(5_000)))),

@@ -212,6 +212,11 @@ fn check_implied(args: &CreateArgs, mode: &str) -> Result {
         ("--rf", args.rf.to_string(), "1")
     } else if args.redis && args.hash_tags == Some(false) {
         ("--hash-tags", "false".to_owned(), "true")
+    } else if args.redis && args.stop_when_isolated {
+        return Err(Failure::usage(
+            "--stop-when-isolated cannot stop Redis servers, because clients reach them directly",
+            "omit --stop-when-isolated",
+        ));
     } else {
         return Ok(());
     };
