@@ -76,6 +76,25 @@ local function order_write(record, key, version)
   return string.format('%.0f %.0f %.0f', epoch, last, since) .. recent, place
 end
 
+-- A key's mark starts with this, which tells two keys with the same field apart.
+local function mark_prefix(key)
+  return string.sub(redis.sha1hex(key), 13, 24)
+end
+
+-- The same result as order_write's second, from the key's mark. A helper's mark is PREFIX:EPOCH:VERSION, and a
+-- gateway's is PREFIX VERSION. Any other mark is from a write whose place is unknown.
+local function place_by_mark(key, version)
+  local mark = redis.call('HGET', copy, written_field(key))
+  if not mark then return 'newest' end
+  local stamped = string.match(mark, '^' .. mark_prefix(key) .. ' (%d+)$')
+  if stamped then return version > tonumber(stamped) and 'newest' or nil end
+  local marked_in, held = string.match(mark, '^' .. mark_prefix(key) .. ':(%d+):(%d+)$')
+  if not held then return nil end
+  -- An earlier epoch may have had another owner, with another clock.
+  if tonumber(marked_in) < epoch then return 'newest' end
+  if version ~= tonumber(held) then return version > tonumber(held) and 'newest' or 'superseded' end
+end
+
 -- A key of another type counts as absent, as it does for MGET.
 local function value_of(key)
   local value = redis.pcall('GET', key)
@@ -161,11 +180,19 @@ if op == 'set' or op == 'del' or conditional then
   local version, store = tonumber(last_version), op ~= 'del'
   local deadline = not is_owner and ARGV[8]
   local record, place, is_late
+  local role, mark = redis.call('HGET', copy, slot), 1
+  -- A server that loses its fence loses this role too, for the rest of the move.
+  local orders_by_mark = not head[9] and (role == 'source' or role == '1')
+  local function versioned_mark(number)
+    return string.format('%s:%.0f:%.0f', mark_prefix(key), epoch, number)
+  end
   if order == 'first' then
     local now = redis.call('TIME')
     version = math.max(version + 1, now[1] * 1000000 + now[2])
-    -- The version is odd while this server has an unrecorded loss. See order_write.
-    if head[9] then version = version + (version + redis.call('HEXISTS', fence, 'lost')) % 2 end
+    -- The version is odd if this server may have lost its earlier ones. See order_write.
+    local lost = head[9] and redis.call('HEXISTS', fence, 'lost') or orders_by_mark and 0 or 1
+    version = version + (version + lost) % 2
+    if orders_by_mark then mark = versioned_mark(version) end
     -- The other servers get this deadline, because a TTL would start when it arrives.
     local ends = store and ttl ~= '0' and now[1] * 1000 + math.floor(now[2] / 1000) + ttl
     if ends and ends < 2 ^ 53 then
@@ -174,6 +201,10 @@ if op == 'set' or op == 'del' or conditional then
     end
   elseif not is_owner then
     if head[9] and tonumber(order) > 0 then record, place = order_write(last, key, tonumber(order)) end
+    if orders_by_mark and tonumber(order) > 0 and tonumber(order) % 2 == 0 then
+      place = place_by_mark(key, tonumber(order))
+      if place == 'newest' or tonumber(order) > version then mark = versioned_mark(tonumber(order)) end
+    end
     if place == 'superseded' then return {OK, fenced, last_version} end
     store = store and (tonumber(order) > version or place == 'newest')
     is_late = math.abs(tonumber(order)) <= version and not place
@@ -181,8 +212,8 @@ if op == 'set' or op == 'del' or conditional then
   end
 
   -- Redis enforces maxmemory only until a script's first write, so deletions come last.
-  local role, is_dropped = redis.call('HGET', copy, slot), false
-  local is_full = role and failed(redis.pcall('HSET', copy, written_field(key), 1))
+  local is_dropped = false
+  local is_full = role and failed(redis.pcall('HSET', copy, written_field(key), mark))
   -- A rollback needs the key.
   if is_full and role == 'source' and not is_owner and has_reserve() then redis.call('HDEL', fence, '') end
   if store then
@@ -199,7 +230,7 @@ if op == 'set' or op == 'del' or conditional then
   local is_removed = (is_dropped or not store) and redis.call('UNLINK', key) == 1
   -- A late deletion may have removed a newer value.
   if is_dropped or (op ~= 'del' and not store) or (is_late and is_removed) then note_gap(slot) end
-  if is_full then redis.call('HSET', copy, written_field(key), 1) end
+  if is_full then redis.call('HSET', copy, written_field(key), mark) end
   if is_dropped or (op ~= 'del' and not store) then count_drop(key, slot, role, is_dropped and 'full' or 'conflict') end
   -- Gateways can drop other keys of a slot that tracks no writes, so this is the last resort.
   if is_full and is_dropped and not has_reserve() then

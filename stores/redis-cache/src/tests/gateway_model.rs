@@ -69,6 +69,8 @@ struct Mode {
     orders_keys: bool,
     /// Whether they also keep versions, as under a current agent.
     keeps_bases: bool,
+    /// Whether several helpers write at once.
+    helpers_race: bool,
 }
 
 struct Call {
@@ -120,8 +122,8 @@ struct World {
     dumps: Vec<(usize, (Bytes, Entry))>,
     /// What crashed gateways had sent.
     orphans: Vec<Unit>,
-    /// A helper's write that only the owner has: the ring, key, value and version.
-    half_written: Option<(usize, String, usize, String)>,
+    /// The helpers' writes that only the owner has: the ring, key, value and version.
+    half_written: Vec<(usize, String, usize, String)>,
     history: History,
     /// The elements that the busiest list had at each version.
     versions: BTreeMap<String, String>,
@@ -157,7 +159,7 @@ impl World {
             uncopied: None,
             dumps: Vec::new(),
             orphans: Vec::new(),
-            half_written: None,
+            half_written: Vec::new(),
             history: History::default(),
             versions: BTreeMap::new(),
             seen: BTreeMap::new(),
@@ -248,7 +250,12 @@ impl World {
     }
 
     fn help(&mut self) {
-        if let Some((held, key, value, version)) = self.half_written.take() {
+        let at = match self.mode.helpers_race {
+            true => self.random.usize(..4),
+            false => 0,
+        };
+        if at < self.half_written.len() {
+            let (held, key, value, version) = self.half_written.swap_remove(at);
             let other = &self.nodes[1 - index(self.rings[held].owner())];
             if other
                 .write(&self.rings[held], &key, &value.to_string(), &version)
@@ -270,7 +277,7 @@ impl World {
         );
         match owner.write(ring, &key, &self.tick.to_string(), order) {
             Ok(_) if is_alone => self.history.acknowledge(&key, self.tick, self.tick),
-            Ok(version) => self.half_written = Some((held, key, self.tick, version)),
+            Ok(version) => self.half_written.push((held, key, self.tick, version)),
             Err(_) => {}
         }
     }
@@ -459,6 +466,7 @@ impl World {
                 20 if mode.replays && self.random.usize(..8) == 0 => self.evict(),
                 21 if mode.keeps_bases && self.random.usize(..4) == 0 => self.forget_order(),
                 18..45 => self.copy(),
+                45..70 if mode.helpers_race => self.help(),
                 45..90 if mode.renames => {
                     let at = self.random.usize(..renamers.len());
                     self.step_renamer(&mut renamers[at]).await;
@@ -511,4 +519,14 @@ fn with_one_replica_no_move_loses_or_repeats_an_acknowledged_command() {
         ("resumed write", 10),
     ];
     sweep(1, 40_000, Mode::default(), &expected);
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn helpers_that_race_with_each_other_and_with_gateways_cause_no_stale_read() {
+    let mode = Mode {
+        helpers_race: true,
+        ..Mode::default()
+    };
+    sweep(1, 10_000, mode, &[("epoch", 50), ("hit", 50)]);
 }

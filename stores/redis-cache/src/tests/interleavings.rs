@@ -132,3 +132,76 @@ fn no_interleaving_lets_a_client_read_an_overwritten_value() {
         rings.len()
     );
 }
+
+#[test]
+#[ignore = "needs redis-server"]
+fn racing_writes_keep_their_keys_through_moves_and_rollbacks() {
+    const KEYS: [&str; 4] = ["0", "1", "2", "3"];
+    let nodes = HANDLES.map(Node::start);
+    let owner = |ring: &Ring| usize::from(ring.owner() == B);
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut rings = vec![Ring::new(&[A])];
+    nodes.iter().for_each(|node| node.adopt(&rings[0]));
+    // The value that an owner took last, which is empty after a deletion.
+    let mut latest: [String; 4] = Default::default();
+    // Each write's key and value, and its ring and version once the owner has it.
+    let mut running = Vec::<(usize, String, Option<(usize, String)>)>::new();
+    let mut checks = 0;
+    for tick in 0..5_000 {
+        let (newest, k) = (rings.len() - 1, random.usize(..KEYS.len()));
+        if tick % 50 == 0 {
+            let ring = &rings[newest];
+            let has_switched = ring.lookup.sets(Slot(0)).step == Some(Step::Switched);
+            let aborts = random.usize(..if has_switched { 2 } else { 20 }) == 0;
+            let (next, _) = advance(ring, aborts);
+            nodes.iter().for_each(|node| node.adopt(&next));
+            if next.lookup.sets(Slot(0)).step == Some(Step::Copying) {
+                let (from, to) = (&nodes[owner(&next)], &nodes[1 - owner(&next)]);
+                for entry in KEYS.iter().filter_map(|key| from.dump(&next, key)) {
+                    to.restore(&next, entry).unwrap();
+                }
+            }
+            rings.push(next);
+        }
+        let (newest, at) = (rings.len() - 1, random.usize(..8));
+        if at >= running.len() {
+            let value = (random.usize(..5) > 0).then(|| tick.to_string());
+            running.push((k, value.unwrap_or_default(), None));
+            continue;
+        }
+        let (k, value, progress) = running.swap_remove(at);
+        if let Some((held, version)) = progress {
+            let other = &nodes[1 - owner(&rings[held])];
+            if other
+                .write(&rings[held], KEYS[k], &value, &version)
+                .is_err()
+            {
+                running.push((k, value, None));
+            }
+        } else {
+            let held = newest.saturating_sub(usize::from(random.usize(..4) == 0));
+            let ring = &rings[held];
+            let is_alone = ring.lookup.sets(Slot(0)).write_set().len() == 1;
+            let order = if is_alone { "only" } else { "first" };
+            let version = nodes[owner(ring)].write(ring, KEYS[k], &value, order).ok();
+            if version.is_some() {
+                latest[k].clone_from(&value);
+            }
+            if version.is_none() || !is_alone {
+                running.push((k, value, version.map(|version| (held, version))));
+            }
+        }
+        if running.iter().all(|write| write.0 != k) {
+            let ring = &rings[newest];
+            let found = nodes[owner(ring)].get(ring, KEYS[k]).replace("miss", "");
+            assert_eq!(found, latest[k], "tick {tick}");
+            checks += 1;
+        }
+    }
+    assert!(checks > 100, "{checks} checks");
+    for node in &nodes {
+        node.store.check().unwrap();
+        let report = node.store.problems().drops.report();
+        assert_eq!(report.map_or(0, |report| report.1.unordered), 0);
+    }
+}

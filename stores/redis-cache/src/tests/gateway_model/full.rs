@@ -14,6 +14,7 @@ const FILLING: Mode = Mode {
     renames: false,
     orders_keys: false,
     keeps_bases: false,
+    helpers_race: false,
 };
 
 impl World {

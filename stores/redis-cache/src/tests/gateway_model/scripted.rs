@@ -463,3 +463,98 @@ fn a_replica_keeps_a_key_whose_size_is_overestimated() {
         assert_eq!(world.nodes[1].redis.query::<usize>("ZCARD k"), 1_001);
     });
 }
+
+/// Delivers two helpers' writes of one key to the other server in reverse order, and returns what that server has.
+fn reverse_writes(world: &World, key: &str, between: impl Fn()) -> String {
+    let ring = &world.rings[world.newest()];
+    let owner = &world.nodes[index(ring.owner())];
+    let other = &world.nodes[1 - index(ring.owner())];
+    let old = owner.write(ring, key, "old", "first").unwrap();
+    let new = owner.write(ring, key, "new", "first").unwrap();
+    other.write(ring, key, "new", &new).unwrap();
+    between();
+    other.write(ring, key, "old", &old).unwrap();
+    other.get(ring, key)
+}
+
+/// Makes the node's next versions higher than the other's, as a clock that is ahead does.
+fn advance_versions(node: &Node) {
+    let record = "0 9000000000000000";
+    let set = redis::cmd("HSET")
+        .arg(("annulus:fence", "v0", record, "v1", record))
+        .take();
+    node.server.with("set", |to| set.exec(to)).unwrap();
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_helpers_late_write_keeps_its_key_in_a_move_a_soak_and_a_rollback() {
+    script(1, async |mut world| {
+        world.move_to(Some(Step::Copying));
+        assert_eq!(reverse_writes(&world, "k", || ()), "new");
+        world.move_to(Some(Step::Switched));
+        assert_eq!(reverse_writes(&world, "k", || ()), "new");
+        world.roll_back();
+        assert_eq!(reverse_writes(&world, "k", || ()), "new");
+        // A helper of 0.6.0 has written the key, and left no version in its mark.
+        let digest = sha1_smol::Sha1::from("k").digest().to_string();
+        let mark = format!("HSET annulus:copy w{} 1", &digest[..12]);
+        let erase = || world.nodes.iter().for_each(|node| node.redis.run(&mark));
+        assert_eq!(reverse_writes(&world, "k", erase), "miss");
+        assert_eq!(reverse_writes(&world, "k", || ()), "new");
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_helpers_write_survives_a_gateways_later_write_to_its_slot() {
+    script(1, async |mut world| {
+        world.move_to(Some(Step::Copying));
+        let ring = &world.rings[world.newest()];
+        let version = world.nodes[0].write(ring, "k", "v", "first").unwrap();
+        let slot = ring.lookup.slot(b"k");
+        let mut names = (0..u32::MAX).map(|number| number.to_string());
+        let other = names.find(|key| ring.lookup.slot(key.as_bytes()) == slot);
+        world.send(&format!("SET {} v", other.unwrap())).await;
+        let ring = &world.rings[world.newest()];
+        world.nodes[1].write(ring, "k", "v", &version).unwrap();
+        assert_eq!(world.nodes[1].get(ring, "k"), "v");
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_helpers_write_after_the_switch_outranks_the_former_owners_clock() {
+    script(1, async |mut world| {
+        world.move_to(Some(Step::Joint));
+        advance_versions(&world.nodes[0]);
+        let ring = &world.rings[world.newest()];
+        world.nodes[0].write(ring, "k", "old", "first").unwrap();
+        world.move_to(Some(Step::Switched));
+        let ring = &world.rings[world.newest()];
+        let version = world.nodes[1].write(ring, "k", "new", "first").unwrap();
+        world.nodes[0].write(ring, "k", "new", &version).unwrap();
+        assert_eq!(world.nodes[0].get(ring, "k"), "new");
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_moving_slots_owner_that_loses_its_fence_and_its_time_leaves_no_stale_value() {
+    for step in [Step::Copying, Step::Switched] {
+        script(1, async |mut world| {
+            world.move_to(Some(step));
+            let ring = &world.rings[world.newest()];
+            let owner = &world.nodes[index(ring.owner())];
+            let other = &world.nodes[1 - index(ring.owner())];
+            advance_versions(owner);
+            let old = owner.write(ring, "k", "old", "first").unwrap();
+            other.write(ring, "k", "old", &old).unwrap();
+            owner.redis.run("DEL annulus:fence");
+            owner.store.check().unwrap();
+            let new = owner.write(ring, "k", "new", "first").unwrap();
+            other.write(ring, "k", "new", &new).unwrap();
+            assert_eq!(other.get(ring, "k"), "miss", "{step:?}");
+        });
+    }
+}
