@@ -515,7 +515,10 @@ fn a_helpers_write_survives_a_gateways_later_write_to_its_slot() {
         let slot = ring.lookup.slot(b"k");
         let mut names = (0..u32::MAX).map(|number| number.to_string());
         let other = names.find(|key| ring.lookup.slot(key.as_bytes()) == slot);
-        world.send(&format!("SET {} v", other.unwrap())).await;
+        let other = other.unwrap();
+        let keys = [Bytes::from(other.clone())];
+        let call = world.write(&["SET", other.as_str(), "v"], &keys).await;
+        world.finish_write(call).await.unwrap();
         let ring = &world.rings[world.newest()];
         world.nodes[1].write(ring, "k", "v", &version).unwrap();
         assert_eq!(world.nodes[1].get(ring, "k"), "v");
