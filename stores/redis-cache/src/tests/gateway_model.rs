@@ -522,7 +522,7 @@ fn with_one_replica_no_move_loses_or_repeats_an_acknowledged_command() {
 }
 
 #[test]
-#[ignore = "needs redis-server"]
+#[ignore = "long(redis): needs redis-server"]
 fn helpers_that_race_with_each_other_and_with_gateways_cause_no_stale_read() {
     let mode = Mode {
         helpers_race: true,

@@ -134,7 +134,7 @@ fn no_interleaving_lets_a_client_read_an_overwritten_value() {
 }
 
 #[test]
-#[ignore = "needs redis-server"]
+#[ignore = "long(redis): needs redis-server"]
 fn racing_writes_keep_their_keys_through_moves_and_rollbacks() {
     const KEYS: [&str; 4] = ["0", "1", "2", "3"];
     let nodes = HANDLES.map(Node::start);
