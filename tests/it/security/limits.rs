@@ -165,6 +165,7 @@ impl Scenario {
         );
     }
 
+    /// Canceled calls use up no streams, so the next call on their connection is answered.
     async fn reset_streams(&self) {
         let open_and_reset = |id| {
             [
@@ -173,8 +174,13 @@ impl Scenario {
             ]
             .concat()
         };
-        self.is_cut_off(self.stream_ids().flat_map(open_and_reset).collect())
-            .await;
+        let canceled = self.stream_ids().flat_map(open_and_reset).collect();
+        let next = 20 * self.limit + 1;
+        let output = stream::iter([canceled, http2::request(next, HEALTH, &[])]);
+        let is_answer = |frame: &Frame| frame.stream == next && frame.kind == HEADERS;
+        let endpoint = &self.leader().endpoint;
+        let frames = http2::exchange(&self.files(), endpoint, output, is_answer).await;
+        assert!(frames.last().is_some_and(is_answer), "{:?}", frames.last());
     }
 
     async fn unfinished_header_block(&self) {
