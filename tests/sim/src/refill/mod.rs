@@ -213,6 +213,16 @@ fn miss_writes(world: &mut World<'_>, random: &mut Rng) -> Result<(Client, [Stri
 
 /// Waits until the ring's status has `entries_lost` for one of `nodes`, with `words` in its message.
 fn expect_loss(world: &mut World<'_>, nodes: Vec<String>, words: &'static str) -> Outcome {
+    let is_reported = watch_for_loss(world, nodes, words);
+    until(world, WITHIN, "entries_lost", |_| is_reported.get())
+}
+
+/// Sets the returned flag once the status has that finding, which a later loss of the node can replace.
+fn watch_for_loss(
+    world: &mut World<'_>,
+    nodes: Vec<String>,
+    words: &'static str,
+) -> Rc<Cell<bool>> {
     let is_reported = Rc::new(Cell::new(false));
     let (found, ring) = (is_reported.clone(), world.ring.clone());
     administer(world, move |admin, _| {
@@ -230,7 +240,7 @@ fn expect_loss(world: &mut World<'_>, nodes: Vec<String>, words: &'static str) -
             Ok(())
         }
     });
-    until(world, WITHIN, "entries_lost", |_| is_reported.get())
+    is_reported
 }
 
 fn missed(world: &mut World<'_>, random: &mut Rng) -> Outcome {
@@ -324,12 +334,13 @@ fn restore_owner(
     let server = world.servers[0].host.clone();
     kill(world, random, &server);
     start(world, random, &server);
+    let is_reported = watch_for_loss(world, vec![owner.clone()], report);
     start(world, random, &owner);
     start(world, random, &outdated);
     // Reads may return old values until these writes, which must win over those that only the third replica has.
     client.run(world, Task::Write)?;
     start(world, random, &third);
-    expect_loss(world, vec![owner.clone()], report)?;
+    until(world, WITHIN, "entries_lost", |_| is_reported.get())?;
     kill(world, random, &owner);
     client.run(world, Task::ExpectAll)
 }
