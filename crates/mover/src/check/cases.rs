@@ -12,7 +12,7 @@ use crate::{
     TaskKind::{self, Activate, Cancel, CatchUp, Copy, Delete, Fence, Unfence},
 };
 
-const UNTIL_FENCED: [TaskKind; 3] = [Copy, CatchUp, Fence];
+pub(super) const UNTIL_FENCED: [TaskKind; 3] = [Copy, CatchUp, Fence];
 const UNTIL_ACTIVE: [TaskKind; 4] = [Copy, CatchUp, Fence, Activate];
 /// A canceled move, and then one whose first fence is lifted.
 pub(super) const EVERY_TASK: [TaskKind; 10] = [

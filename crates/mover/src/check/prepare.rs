@@ -7,6 +7,7 @@ use tokio::net::TcpSocket;
 
 use super::{
     CheckError, Config, Probe, Result,
+    cases::UNTIL_FENCED,
     session::{Check, FIRST, History, KEYS_PER_SLOT, MOVING, RESIDENT, SECOND, TOKEN_HINT},
     violation, with_hint,
 };
@@ -157,8 +158,22 @@ impl<'a, M: Perform, P: Probe> Check<'a, M, P> {
         Ok(task)
     }
 
+    /// Stops the second member from serving the moving slots. If a recovery took them from it while it serves, a mover
+    /// could refuse to delete its rows, as those of a second owner.
+    async fn fence_second(&mut self) -> Result {
+        let survey = self.survey(SECOND);
+        let entries = self.succeed(&survey).await?.entries;
+        let mut serving = entries.iter().filter(|entry| entry.state == "serving");
+        if serving.any(|entry| entry.slots.contains(&MOVING[0])) {
+            self.steps(SECOND, &UNTIL_FENCED).await?;
+        }
+        Ok(())
+    }
+
     /// Leaves the moving slots only on the first member, from any state, and writes every key.
     pub(super) async fn reset(&mut self) -> Result {
+        // A recovery below repairs whatever this leaves, and the cases report a mover's faults.
+        drop(self.fence_second().await);
         (self.history.activations, self.history.has_destination) = Default::default();
         self.assign(Origin::Recovery, FIRST, true).await?;
         self.assign(Origin::Recovery, SECOND, false).await?;
