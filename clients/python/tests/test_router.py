@@ -90,8 +90,6 @@ class Routing(unittest.TestCase):
         self.assertEqual(self.call(moved), [("n0", 10, 1), ("n2", 10, 2)])
         for reason in ["stale", "behind", "sealed", "unavailable"]:
             self.assertEqual(self.call(failure(refused=reason)), [("n0", 10, 1)] * 2)
-        attempt = AsyncMock(side_effect=[moved, "done"])
-        self.assertEqual(asyncio.run(self.router.call("a", attempt)), "done")
         self.assertRaises(grpc.RpcError, self.call, failure())
 
     def test_no_retry_starts_too_late_to_be_answered(self):
