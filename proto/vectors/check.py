@@ -1,4 +1,4 @@
-"""Answers every vector of hashes and lists again, from the documentation alone. Python 3.9 or later, no packages; xxh3-64
+"""Answers every vector of hashes and lists again, from the documentation alone. Python 3.15 or later, no packages; xxh3-64
 is checked where the package `xxhash` is installed.
 
 Usage: python3 check.py
