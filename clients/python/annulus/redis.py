@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 import ssl
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any, Self
 
 import redis
 import redis.asyncio
@@ -27,9 +26,6 @@ from .redis_write import Batch
 from .route import Key, key_bytes
 from .snapshot import endpoint_is_good
 
-if TYPE_CHECKING:
-    from typing_extensions import Self  # noqa: UP035 (Python 3.9)
-
 _MANAGED_OPTIONS = {
     "host",
     "port",
@@ -39,14 +35,6 @@ _MANAGED_OPTIONS = {
     "retry_on_error",
     "retry_on_timeout",
 }
-
-
-def _supports_partial_chains(driver: type) -> bool:
-    """Python 3.9 lacks the flag, and older versions of redis-py lack the option."""
-    return (
-        hasattr(ssl, "VERIFY_X509_PARTIAL_CHAIN")
-        and "ssl_include_verify_flags" in inspect.signature(driver).parameters
-    )
 
 
 class _Cache:
@@ -81,17 +69,15 @@ class _Cache:
             )
         options.setdefault("socket_timeout", min(1.0, timeout))
         options.setdefault("socket_connect_timeout", options["socket_timeout"])
-        if options.get("ssl") and _supports_partial_chains(driver):
+        if options.get("ssl"):
             # Trusts an intermediate in the CA file, as the agents do.
-            flags = [ssl.VerifyFlags["VERIFY_X509_PARTIAL_CHAIN"]]
+            flags = [ssl.VERIFY_X509_PARTIAL_CHAIN]
             options.setdefault("ssl_include_verify_flags", flags)
         if not insecure_secrets:
             protect_password(options, is_async=driver is not redis.Redis)
         self._encoder: Any = redis.ConnectionPool(
-            # redis-py 5 also has the names charset and errors.
-            encoding=options.get("charset") or options.get("encoding", "utf-8"),
-            encoding_errors=options.get("errors")
-            or options.get("encoding_errors", "strict"),
+            encoding=options.get("encoding", "utf-8"),
+            encoding_errors=options.get("encoding_errors", "strict"),
             decode_responses=options.get("decode_responses", False),
         ).get_encoder()
         # Only values are decoded, on return, since touch must copy them exactly.

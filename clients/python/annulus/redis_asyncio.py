@@ -17,7 +17,6 @@ from .redis_io import Io, Job, Jobs, Pool
 from .redis_write import Batch
 from .snapshot import EpochRef
 from .table import Table
-from .waiting import within
 
 T = TypeVar("T")
 
@@ -93,8 +92,9 @@ class _AsyncPool(Pool):
                 "create one cache for each loop"
             )
         try:
-            await within(timeout if self._free.locked() else None, self._free.acquire())
-        except asyncio.TimeoutError:  # noqa: UP041 (differs before Python 3.11)
+            async with asyncio.timeout(timeout if self._free.locked() else None):
+                await self._free.acquire()
+        except TimeoutError:
             return None
         connection = None
         try:
@@ -117,12 +117,8 @@ class _AsyncPool(Pool):
     async def _connect(self, connection: Any) -> None:
         """Connects, or replaces a connection that the server has closed."""
         if connection.is_connected:
-            # redis-py 8 renamed this method.
-            can_read = getattr(connection, "can_read", None)
             with contextlib.suppress(redis.ConnectionError):
-                unread = await (can_read or connection.can_read_destructive)()
-                # redis-py 5.0.0 returns no bytes for a closed connection.
-                if not unread and unread != b"":
+                if not await connection.can_read():
                     return
             await self.disconnect(connection)
         await connection.connect()

@@ -142,8 +142,7 @@ class _BlockingPool(Pool):
             return None
         try:
             # The pool connects, or replaces a connection that the server has closed.
-            names = () if tuple(redis.VERSION[:2]) >= (5, 3) else ("EVALSHA",)
-            return self._pool.get_connection(*names)
+            return self._pool.get_connection()
         except BaseException:
             free.release()
             raise

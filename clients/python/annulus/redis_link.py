@@ -34,9 +34,8 @@ class Link:
         self._pool = weakref.proxy(pool)
         self._identity: Identity | None = None
         self._checked = self._reports_resume = 0.0
-        # redis-py reconnects silently. Its release 5.0.1 made this hook private.
-        register = getattr(connection, "register_connect_callback", None)
-        (register or connection._register_connect_callback)(self._forget)
+        # redis-py reconnects silently.
+        connection.register_connect_callback(self._forget)
 
     def _forget(self, _connection: object) -> None:
         self._identity = None

@@ -20,12 +20,7 @@ def protect_password(options: dict[str, Any], *, is_async: bool) -> None:
         "none",
         ssl.CERT_NONE,
     )
-    # By default, redis-py 5 accepts a certificate that was issued to any other host.
-    if (
-        options.get("ssl")
-        and checks_chain
-        and options.setdefault("ssl_check_hostname", True)
-    ):
+    if options.get("ssl") and checks_chain and options.get("ssl_check_hostname", True):
         return
     log_in = options.get("redis_connect_func") or (lambda it: it.on_connect())
 

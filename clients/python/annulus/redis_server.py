@@ -6,7 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar, Union
+from typing import Any, TypeVar
 
 import redis
 from redis.exceptions import ExecAbortError, MasterDownError, NoScriptError
@@ -22,7 +22,7 @@ from .redis_outage import Outage
 
 T = TypeVar("T")
 # A request's results, or its failure.
-Outcome = Union[Sequence[Any], Exception]  # noqa: UP007 (evaluated on Python 3.9)
+Outcome = Sequence[Any] | Exception
 
 _REDIAL_SECONDS = 1.0
 # After this wait for a free connection, a read tries the next replica.

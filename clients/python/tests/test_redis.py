@@ -1,6 +1,5 @@
 """Reads, writes and their failures, against real Redis servers."""
 
-import inspect
 import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
@@ -161,10 +160,7 @@ class Cache(RedisCase):
 class Intermediates(RedisCase):
     def test_a_partial_chain_is_trusted_unless_overridden(self):
         name = "ssl_include_verify_flags"
-        if name not in inspect.signature(redis.Redis).parameters:
-            self.cache(self.ring(10, [0]), ssl=True)
-            return
-        flag = getattr(ssl, "VERIFY_X509_PARTIAL_CHAIN", None)
-        for given, expected in [({}, flag and [flag]), ({name: []}, [])]:
+        flag = ssl.VERIFY_X509_PARTIAL_CHAIN
+        for given, expected in [({}, [flag]), ({name: []}, [])]:
             cache = self.cache(self.ring(10, [0]), ssl=True, **given)
             self.assertEqual(cache._ring._options.get(name), expected)
