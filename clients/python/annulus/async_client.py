@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import threading
 from collections.abc import AsyncIterator, Sequence
-from typing import TYPE_CHECKING, TypedDict
+from typing import Self, TypedDict, Unpack
 
 from .client import Change, Client, NoSnapshot, Status, difference
 from .deadline import check_seconds
@@ -14,11 +15,6 @@ from .route import Key, Route
 from .snapshot import EpochRef, Member
 from .table import Lookup, Table
 from .tls import Tls
-
-if TYPE_CHECKING:
-    import os
-
-    from typing_extensions import Self, Unpack  # noqa: UP035 (Python 3.9)
 
 
 class _Options(TypedDict, total=False):

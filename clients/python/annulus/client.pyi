@@ -2,9 +2,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from mmap import mmap
 from os import PathLike
-from typing import Any, NamedTuple
-
-from typing_extensions import Self  # noqa: UP035 (Python 3.9)
+from typing import Any, NamedTuple, Self
 
 from .route import Key, Route
 from .snapshot import EpochRef, Member

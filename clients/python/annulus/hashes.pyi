@@ -1,8 +1,6 @@
 from collections.abc import Callable
 
-from typing_extensions import TypeAlias  # noqa: UP035 (Python 3.9)
-
-Hash: TypeAlias = Callable[[int, bytes], int]
+type Hash = Callable[[int, bytes], int]
 
 class UnknownHash(ValueError): ...
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
-from typing import TYPE_CHECKING, NamedTuple, Union
+from typing import TYPE_CHECKING, NamedTuple
 
 from . import messages
 from .packing import NONE
@@ -15,7 +15,7 @@ from .snapshot import Member, Snapshot, endpoint_is_good
 if TYPE_CHECKING:
     from .table import Lookup
 
-Key = Union[str, bytes, bytearray, memoryview]  # noqa: UP007 (evaluated on Python 3.9)
+Key = str | bytes | bytearray | memoryview
 
 
 class Route(NamedTuple):

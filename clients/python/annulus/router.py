@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import inspect
-import socket
 import time
 import warnings
 from collections.abc import Awaitable, Callable, Iterator
@@ -18,7 +17,6 @@ from .packing import NONE
 from .route import Key, key_bytes
 from .snapshot import EpochRef, Member, endpoint_is_good, name_is_good
 from .table import Table
-from .waiting import within
 
 T = TypeVar("T")
 
@@ -115,9 +113,6 @@ _RETRYABLE = (
     OutcomeUnknown,
     ConnectionError,
     TimeoutError,
-    # Aliases of TimeoutError only since Python 3.10 and 3.11.
-    socket.timeout,
-    asyncio.TimeoutError,
 )
 
 
@@ -212,11 +207,13 @@ class AsyncRouter:
         ``TimeoutError``. Cancelling the call cancels the attempt, and starts no other.
         """
         call = _Call(self._policy, key, timeout, any_replica, idempotent)
-        return await _run(
-            call,
-            self._client,
-            lambda target: within(target.timeout, _awaitable(attempt(target))),
-        )
+
+        async def limited(target: Target) -> T:
+            work = _awaitable(attempt(target))
+            async with asyncio.timeout(target.timeout):
+                return await work
+
+        return await _run(call, self._client, limited)
 
 
 class _Policy:

@@ -21,8 +21,6 @@ HANDSHAKE_SECONDS = 5.0
 # The most trial handshakes before one connection.
 MAX_TRIALS = 8
 _SNAPSHOT_SOURCES = ("annulus://server/", "annulus://relay/")
-# Trusts an intermediate in the CA file. Python 3.9 has no name for this OpenSSL flag.
-_PARTIAL_CHAIN = 0x80000
 # The DER prefix of an Ed25519 public key (RFC 8410). The ssl module does not report key types.
 _ED25519_KEY = bytes.fromhex("302a300506032b6570032100")
 # The DER algorithm identifier of a P-521 public key (RFC 5480).
@@ -73,7 +71,8 @@ def _context(tls: Tls) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.hostname_checks_common_name = False
-    context.verify_flags |= _PARTIAL_CHAIN
+    # Trusts an intermediate in the CA file.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.set_alpn_protocols(["h2"])
     try:
         context.load_verify_locations(tls.ca)

@@ -1,14 +1,10 @@
-"""Waits of asyncio tasks: for news from another thread, and with a time limit."""
+"""Waits of asyncio tasks: for news from another thread."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import sys
-from collections.abc import Awaitable, Callable
-from typing import TypeVar
-
-T = TypeVar("T")
+from collections.abc import Callable
 
 
 class Waiters:
@@ -29,8 +25,8 @@ class Waiters:
     async def wait_for(self, holds: Callable[[], bool], timeout: float | None) -> bool:
         """Waits up to ``timeout`` seconds for the condition, and returns its value."""
         if not holds() and (timeout is None or timeout > 0):
-            with contextlib.suppress(asyncio.TimeoutError):
-                await within(timeout, self._until(holds))
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._until(holds), timeout)
         return holds()
 
     async def _until(self, holds: Callable[[], bool]) -> None:
@@ -49,32 +45,3 @@ class Waiters:
 def _wake(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
-
-
-async def within(seconds: float | None, work: Awaitable[T]) -> T:
-    """Awaits ``work`` in this task; cancels it and raises ``asyncio.TimeoutError`` if late.
-
-    Before Python 3.12, ``asyncio.wait_for`` starts another task, and drops a cancellation
-    that arrives together with the result.
-    """
-    if seconds is None:
-        return await work
-    if sys.version_info >= (3, 11):  # noqa: UP036 (the package supports 3.9)
-        async with asyncio.timeout(seconds):
-            return await work
-    else:
-        task, expired = asyncio.current_task(), False
-
-        def expire() -> None:
-            nonlocal expired
-            expired = task is not None and task.cancel()
-
-        timer = asyncio.get_running_loop().call_later(seconds, expire)
-        try:
-            return await work
-        except asyncio.CancelledError:
-            if expired:
-                raise asyncio.TimeoutError from None  # noqa: UP041 (differs before 3.11)
-            raise
-        finally:
-            timer.cancel()

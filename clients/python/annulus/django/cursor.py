@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Self
 
 import psycopg
 from django.db.backends.postgresql import base as postgresql
@@ -72,7 +72,7 @@ class RoutedCursor:
     def closed(self) -> bool:
         return self._is_closed
 
-    def __enter__(self) -> RoutedCursor:  # noqa: PYI034 (Python 3.9 lacks Self)
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:

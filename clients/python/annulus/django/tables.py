@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import os
-import sys
+import tomllib
 from typing import Any
-
-if sys.version_info >= (3, 11):  # noqa: UP036 (the package supports 3.9)
-    import tomllib
-else:
-    import tomli as tomllib
 
 
 def _name(entry: dict[str, Any]) -> tuple[str, str]:

@@ -16,7 +16,7 @@ READ_SIZE = 64 * 1024
 # TCP probes end a stream from a host that has vanished.
 _PROBES = {"TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3}
 
-TRANSPORT_ERRORS = (OSError, asyncio.TimeoutError, h11.ProtocolError)
+TRANSPORT_ERRORS = (OSError, h11.ProtocolError)
 
 
 class Connection:

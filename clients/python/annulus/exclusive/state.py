@@ -424,7 +424,7 @@ class State:
             oldest_ns = min(one.started_ns for one in self.admissions(slot))
             age = (time.perf_counter_ns() - oldest_ns) / 1e9
             drained = self._until(lambda: slot not in self._in_flight)
-            with contextlib.suppress(asyncio.TimeoutError):
+            with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(drained, EXPORT_DRAIN_TIMEOUT - age)
         return not self._is_busy(slot)
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Self, TypeVar
 
 import psycopg
 from psycopg import IsolationLevel
+from psycopg.abc import Params
 
 from ..async_client import AsyncClient, as_async
 from ..client import Client
 from ..snapshot import Member
-from ..waiting import within
 from .entries import Entry, Sweep, TenantEntry, characteristics
 from .exchange import run_async
 from .opening import OPEN_STATES, Attempt, check_can_commit
@@ -21,10 +21,6 @@ from .pools import Pool, Pools
 from .routing import Routing
 from .shards import PERMIT_WAIT_SECONDS, Result, check_sizes, refuse_to_end
 from .tenants import Tenant, canonical
-
-if TYPE_CHECKING:
-    from psycopg.abc import Params
-    from typing_extensions import Self  # noqa: UP035 (Python 3.9)
 
 T = TypeVar("T")
 
@@ -144,9 +140,10 @@ class AsyncShards:
             return await _Connection.connect(**pool.arguments)
 
         while True:
-            with suppress(asyncio.TimeoutError):
+            with suppress(TimeoutError):
                 seconds = min(PERMIT_WAIT_SECONDS, attempt.left())
-                await within(seconds, pool.permits.acquire())
+                async with asyncio.timeout(seconds):
+                    await pool.permits.acquire()
                 break
             attempt.check("a free connection in the pool")
         db = None

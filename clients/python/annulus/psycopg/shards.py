@@ -5,10 +5,11 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn, Self, TypeVar
 
 import psycopg
 from psycopg import IsolationLevel
+from psycopg.abc import Params
 
 from ..async_client import require_sync
 from ..client import Client
@@ -19,10 +20,6 @@ from .opening import OPEN_STATES, Attempt, check_can_commit
 from .pools import Pool, Pools
 from .routing import Routing
 from .tenants import Tenant, canonical
-
-if TYPE_CHECKING:
-    from psycopg.abc import Params
-    from typing_extensions import Self  # noqa: UP035 (Python 3.9)
 
 T = TypeVar("T")
 

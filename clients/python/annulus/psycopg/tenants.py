@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import re
-from typing import Union
 from uuid import UUID
 
-Tenant = Union[int, UUID, str]  # noqa: UP007 (evaluated on Python 3.9)
+Tenant = int | UUID | str
 
 # PostgreSQL reads the first form, and prints the second.
 _UUID = re.compile(r"\{?([0-9a-fA-F]{4}-?){8}\}?")
