@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import redis
 import redis.asyncio
@@ -17,8 +17,6 @@ from .redis_io import Io, Job, Jobs, Pool
 from .redis_write import Batch
 from .snapshot import EpochRef
 from .table import Table
-
-T = TypeVar("T")
 
 _CANCEL_GRACE_SECONDS = 0.1
 
@@ -153,7 +151,7 @@ class _AsyncPool(Pool):
         await self.retire()
 
 
-class _Tasks(Generic[T]):
+class _Tasks[T]:
     def __init__(self) -> None:
         self._running: set[asyncio.Task[T]] = set()
         self._results: deque[T] = deque()

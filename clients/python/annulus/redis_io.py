@@ -12,7 +12,7 @@ import os
 import queue
 import threading
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import redis
 
@@ -21,8 +21,7 @@ from .deadline import Deadline
 from .snapshot import EpochRef
 from .table import Table
 
-T = TypeVar("T")
-Job = Callable[[], Coroutine[Any, Any, T]]
+type Job[T] = Callable[[], Coroutine[Any, Any, T]]
 
 
 class Pool(Protocol):
@@ -52,7 +51,7 @@ class Pool(Protocol):
         """Closes the pool."""
 
 
-class Jobs(Protocol[T]):
+class Jobs[T](Protocol):
     """Concurrent jobs, which must not raise, and their results."""
 
     async def start(self, job: Job[T], *, inline: bool) -> None:
@@ -84,7 +83,7 @@ class Io(Protocol):
         """A new, empty set of jobs."""
 
 
-def complete(work: Coroutine[Any, Any, T]) -> T:
+def complete[T](work: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine that never suspends."""
     try:
         work.send(None)
@@ -171,7 +170,7 @@ class _BlockingPool(Pool):
         self._redis.close()
 
 
-class _Threads(Generic[T]):
+class _Threads[T]:
     def __init__(self) -> None:
         self._results: queue.Queue[T] = queue.Queue()
 

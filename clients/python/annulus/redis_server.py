@@ -6,7 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import redis
 from redis.exceptions import ExecAbortError, MasterDownError, NoScriptError
@@ -20,7 +20,6 @@ from .redis_link import Link, Unanswered
 from .redis_load import Tally
 from .redis_outage import Outage
 
-T = TypeVar("T")
 # A request's results, or its failure.
 Outcome = Sequence[Any] | Exception
 
@@ -93,7 +92,7 @@ class Server:
         await self._track_fence(target, outcomes)
         return outcomes
 
-    async def _with_link(
+    async def _with_link[T](
         self, target: Target, deadline: Deadline, use: Callable[[Link], Awaitable[T]]
     ) -> T:
         # A node whose agent has died is marked down while its server still works.
@@ -104,13 +103,13 @@ class Server:
         began = time.monotonic()
         try:
             result = await self._use_pool(target, deadline, use)
-        except (fence.Disconnected, WriteTimeout):
+        except fence.Disconnected, WriteTimeout:
             self._outage.note_failure(began)
             raise
         self._outage.note_answer()
         return result
 
-    async def _use_pool(
+    async def _use_pool[T](
         self, target: Target, deadline: Deadline, use: Callable[[Link], Awaitable[T]]
     ) -> T:
         pool = self.pool

@@ -8,7 +8,7 @@ import inspect
 import time
 import warnings
 from collections.abc import Awaitable, Callable, Iterator
-from typing import NamedTuple, NoReturn, TypeVar, cast
+from typing import NamedTuple, NoReturn, cast
 
 from .async_client import AsyncClient, as_async, require_sync
 from .client import Client
@@ -17,8 +17,6 @@ from .packing import NONE
 from .route import Key, key_bytes
 from .snapshot import EpochRef, Member, endpoint_is_good, name_is_good
 from .table import Table
-
-T = TypeVar("T")
 
 _AVOID_FAILED_SECONDS = 5.0
 _REFRESH_WAIT_SECONDS = 1.0
@@ -123,7 +121,7 @@ class Router:
         self._client = require_sync(client, "Router")
         self._policy = _Policy(max_attempts)
 
-    def call(
+    def call[T](
         self,
         key: Key,
         attempt: Callable[[Target], T],
@@ -192,7 +190,7 @@ class AsyncRouter:
         self._client = as_async(client)
         self._policy = _Policy(max_attempts)
 
-    async def call(
+    async def call[T](
         self,
         key: Key,
         attempt: Callable[[Target], Awaitable[T]],
@@ -328,7 +326,7 @@ class _Call:
         ) from error
 
 
-async def _run(
+async def _run[T](
     call: _Call,
     client: AsyncClient,
     attempt: Callable[[Target], Awaitable[T]],
@@ -377,7 +375,7 @@ def _retryable(error: Exception) -> Exception | None:
     return refusal
 
 
-def _awaitable(result: Awaitable[T]) -> Awaitable[T]:
+def _awaitable[T](result: Awaitable[T]) -> Awaitable[T]:
     if not inspect.isawaitable(result):
         raise TypeError(
             f"the attempt returned {type(result).__name__}, which cannot be awaited; "

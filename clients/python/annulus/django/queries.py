@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import (
     DEFAULT_DB_ALIAS,
@@ -25,8 +25,6 @@ from .lock_waits import limit_lock_waits
 from .router import writer
 from .scope import ShardScope, TenantScope, check_switch, current, scoped
 
-T = TypeVar("T")
-
 
 @contextmanager
 def _visit(scope: ShardScope) -> Iterator[None]:
@@ -37,7 +35,7 @@ def _visit(scope: ShardScope) -> Iterator[None]:
         yield
 
 
-def _sweep(work: Callable[[], T], scope: ShardScope) -> list[T]:
+def _sweep[T](work: Callable[[], T], scope: ShardScope) -> list[T]:
     results: list[T] = []
     while not (results and scope.entry.is_done):
         with _visit(scope):
@@ -45,7 +43,7 @@ def _sweep(work: Callable[[], T], scope: ShardScope) -> list[T]:
     return results
 
 
-def each_shard(
+def each_shard[T](
     work: Callable[[], T],
     *,
     filtered: bool = False,

@@ -5,11 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from .. import hashes
-
-T = TypeVar("T")
 
 MAX_SLOT_BITS = 24
 
@@ -64,10 +62,10 @@ class Fields:
         except (ValueError, RecursionError) as error:
             raise HookError(400, f"the body is not valid JSON: {error}") from None
 
-    def get(self, name: str, check: Callable[[str, object], T]) -> T:
+    def get[T](self, name: str, check: Callable[[str, object], T]) -> T:
         return check(name, self.raw.get(name))
 
-    def each(self, name: str, check: Callable[[str, object], T]) -> list[T]:
+    def each[T](self, name: str, check: Callable[[str, object], T]) -> list[T]:
         values = self.raw.get(name)
         if not isinstance(values, list):
             raise invalid(name, "an array", values)
@@ -94,7 +92,7 @@ class Fields:
             raise invalid("slots", "ascending", slots)
         return slots
 
-    def per_slot(
+    def per_slot[T](
         self, name: str, check: Callable[[str, object], T], slots: list[int]
     ) -> dict[int, T]:
         values = self.each(name, check)

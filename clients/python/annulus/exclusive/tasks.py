@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 # The event loop holds only weak references to tasks.
 _running: set[asyncio.Task[Any]] = set()
 
 
-def to_completion(work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
+def to_completion[T](work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
     """Starts ``work``, which continues even if the caller is cancelled.
 
     Cancelling a task that waits for a thread runs its ``finally`` blocks, and so would

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import psycopg
 from psycopg import IsolationLevel
@@ -21,8 +21,6 @@ from .pools import Pool, Pools
 from .routing import Routing
 from .shards import PERMIT_WAIT_SECONDS, Result, check_sizes, refuse_to_end
 from .tenants import Tenant, canonical
-
-T = TypeVar("T")
 
 
 class _Connection(psycopg.AsyncConnection[Any]):
@@ -93,7 +91,7 @@ class AsyncShards:
             rows = [] if cursor.description is None else await cursor.fetchall()
             return Result(rows, cursor.rowcount)
 
-    async def each_shard(
+    async def each_shard[T](
         self,
         work: Callable[[psycopg.AsyncConnection[Any]], Awaitable[T]],
         *,

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import psycopg
 from psycopg.conninfo import make_conninfo
@@ -18,8 +18,6 @@ from psycopg.conninfo import make_conninfo
 from ..router import Unavailable
 from .entries import ShardingError
 from .passwords import exposure, is_own_host, other_host
-
-T = TypeVar("T")
 
 # The default for connect_timeout. A changed address is noticed after at most this time.
 CONNECT_SECONDS = 3
@@ -87,11 +85,11 @@ class Login:
         if self._has_connected or timed_out or not self._address.accepts_connections():
             raise Unavailable(error) from error
 
-    def _connected(self, db: T) -> T:
+    def _connected[T](self, db: T) -> T:
         self._has_connected = True
         return db
 
-    def connect(self, dial: Callable[[], T]) -> T:
+    def connect[T](self, dial: Callable[[], T]) -> T:
         """Raises ``Unavailable`` in an outage, and otherwise the error of ``dial``."""
         self._check_host()
         try:
@@ -104,7 +102,7 @@ class Login:
             self._raise_if_outage(error)
             raise
 
-    async def connect_async(self, dial: Callable[[], Awaitable[T]]) -> T:
+    async def connect_async[T](self, dial: Callable[[], Awaitable[T]]) -> T:
         """``connect`` for asyncio."""
         if self._opt_in:
             await asyncio.to_thread(self._check_host)

@@ -10,14 +10,13 @@ import asyncio
 import selectors
 from collections.abc import Callable, Generator
 from contextlib import closing
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 from psycopg.pq import ExecStatus
 
-T = TypeVar("T")
 # Yields a socket and the selector event to wait for.
-Steps = Generator[tuple[int, int], None, T]
+type Steps[T] = Generator[tuple[int, int], None, T]
 
 _CHECK_SECONDS = 0.1
 # Unlike epoll, these need no descriptor of their own.
@@ -56,7 +55,7 @@ def query(
     return row
 
 
-def run(steps: Steps[T]) -> T:
+def run[T](steps: Steps[T]) -> T:
     """Runs the steps in this thread."""
     with closing(steps):
         while True:
@@ -70,7 +69,7 @@ def run(steps: Steps[T]) -> T:
                 selector.select(_CHECK_SECONDS)
 
 
-async def run_async(steps: Steps[T]) -> T:
+async def run_async[T](steps: Steps[T]) -> T:
     """Runs the steps in this task."""
     loop, ready = asyncio.get_running_loop(), asyncio.Event()
     with closing(steps):

@@ -11,7 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
@@ -23,13 +23,10 @@ from .entries import ShardingError
 from .passwords import is_unprotected
 from .routing import Routing
 
-C = TypeVar("C", bound="psycopg.BaseConnection[Any]")
-S = TypeVar("S")
-
 _MAX_IDLE_SECONDS = 600
 
 
-class Pool(Generic[C, S]):
+class Pool[C: psycopg.BaseConnection[Any], S]:
     """Thread-safe. A caller holds one of the ``permits`` while it has a connection."""
 
     def __init__(
@@ -69,7 +66,7 @@ class Pool(Generic[C, S]):
         db.pgconn.finish()
 
 
-class Pools(Generic[C, S]):
+class Pools[C: psycopg.BaseConnection[Any], S]:
     """One pool for each node at its current address. Thread-safe."""
 
     def __init__(

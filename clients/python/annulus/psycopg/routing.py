@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from ..async_client import AsyncClient
 from ..client import Client
@@ -14,8 +13,6 @@ from ..snapshot import Member
 from .connecting import Address
 from .entries import Entry
 from .opening import Attempt
-
-T = TypeVar("T")
 
 
 class Routing:
@@ -40,7 +37,7 @@ class Routing:
         members = self.ring.table().snapshot.members if self.ring else ()
         return {(node.node_id, node.endpoint) for node in members}
 
-    def open(self, entry: Entry, attempt: Callable[[Attempt], T]) -> T:
+    def open[T](self, entry: Entry, attempt: Callable[[Attempt], T]) -> T:
         """Repeats ``attempt`` until it returns; raises ``Unavailable`` after the timeout."""
         ring, timeout = self.ring, self._timeout
         if ring is None or self._router is None:
@@ -53,7 +50,7 @@ class Routing:
             timeout=timeout,
         )
 
-    async def open_async(
+    async def open_async[T](
         self, entry: Entry, attempt: Callable[[Attempt], Awaitable[T]]
     ) -> T:
         """``open`` for asyncio."""

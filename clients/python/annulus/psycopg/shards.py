@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import Any, NamedTuple, NoReturn, Self, TypeVar
+from typing import Any, NamedTuple, NoReturn, Self
 
 import psycopg
 from psycopg import IsolationLevel
@@ -20,8 +20,6 @@ from .opening import OPEN_STATES, Attempt, check_can_commit
 from .pools import Pool, Pools
 from .routing import Routing
 from .tenants import Tenant, canonical
-
-T = TypeVar("T")
 
 # Seconds between two checks of the node's address, while a caller waits for a connection.
 PERMIT_WAIT_SECONDS = 1.0
@@ -128,7 +126,7 @@ class Shards:
             rows = [] if cursor.description is None else cursor.fetchall()
             return Result(rows, cursor.rowcount)
 
-    def each_shard(
+    def each_shard[T](
         self,
         work: Callable[[psycopg.Connection[Any]], T],
         *,
