@@ -56,7 +56,7 @@ class Load:
                 try:
                     post(address, "put", row | {"value": value})
                     self._acknowledged[slot] = value
-                except (Refused, ConnectionRefusedError):
+                except Refused, ConnectionRefusedError:
                     pass
                 except OSError:
                     self._uncertain.add((slot, value))

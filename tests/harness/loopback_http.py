@@ -87,7 +87,7 @@ def post_json(port: int, path: str, body: object, secret: str | None = None) -> 
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
-    server: "Server"
+    server: Server
 
     def handle(self) -> None:
         with suppress(ConnectionError):

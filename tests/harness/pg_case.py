@@ -79,7 +79,7 @@ class Shard:
         self.client("psql", "-X", "-vON_ERROR_STOP=1", script=script, user=user)
 
     @contextmanager
-    def sibling(self, name: str, options: str = "") -> Iterator["Shard"]:
+    def sibling(self, name: str, options: str = "") -> Iterator[Shard]:
         """An empty database on the same server."""
         self.sql(f"CREATE DATABASE {name} {options}")
         try:

@@ -135,7 +135,7 @@ class Postgres:
         self.data = data
         self.start()
 
-    def start_standby(self, is_synchronous: bool = False) -> "Postgres":
+    def start_standby(self, is_synchronous: bool = False) -> Postgres:
         standby = copy.copy(self)
         standby.data, standby.port = self.backup(), free_port()
         standby.address = f"{HOST}:{standby.port}"

@@ -52,7 +52,7 @@ class Processes(ExitStack):
     """Daemons in a temporary directory. Kills them on exit."""
 
     # The pytest plugin sets a list, and then deletes the directories of the tests that pass.
-    kept: ClassVar[list["Processes"] | None] = None
+    kept: ClassVar[list[Processes] | None] = None
 
     def __init__(self, name: str = "annulus") -> None:
         super().__init__()

@@ -55,7 +55,7 @@ class Span(NamedTuple):
     start: float
     end: float
 
-    def overlaps(self, other: "Span") -> bool:
+    def overlaps(self, other: Span) -> bool:
         at_once = self.start < other.end and other.start < self.end
         return at_once and bool(self.slots & other.slots)
 

@@ -42,7 +42,7 @@ Migration.operations.append(migrations.RunPython(backfill))
 class Browser:
     """A new user. Any status but the expected one fails the test."""
 
-    def __init__(self, case: "GrowthTest", name: str) -> None:
+    def __init__(self, case: GrowthTest, name: str) -> None:
         self._case, self.name, self._session = case, name, ""
         self.send("/users", username=name, password="secret")
 

@@ -1,7 +1,5 @@
 """The client for asyncio. The watch keeps its own thread, which also verifies snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The time limit and backoff of one request."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """Parses endpoint lists and warns when no endpoint works."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

@@ -1,7 +1,5 @@
 """A snapshot's strategy, tokens and buckets. Routing never decodes them."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """A cache over a ring of Redis servers. See docs/internals/redis.md for the protocol."""
 
-from __future__ import annotations
-
 import math
 import ssl
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Runs the Redis helper on an event loop, over ``redis.asyncio`` connections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

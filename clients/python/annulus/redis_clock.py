@@ -1,7 +1,5 @@
 """Compares a Redis server's clock with this process's. See docs/internals/redis.md."""
 
-from __future__ import annotations
-
 import time
 
 from .redis_link import Link

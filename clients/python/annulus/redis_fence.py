@@ -1,7 +1,5 @@
 """The commands and read rules of the fence protocol. See docs/internals/redis.md."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Sequence

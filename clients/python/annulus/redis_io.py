@@ -4,8 +4,6 @@ The fence protocol is written once, as coroutines. With ``BlockingIo`` they neve
 so ``complete`` runs them without an event loop. ``redis_asyncio`` is the other runtime.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import os

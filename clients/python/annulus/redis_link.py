@@ -1,7 +1,5 @@
 """One connection to Redis, and the identity of the server at its other end."""
 
-from __future__ import annotations
-
 import re
 import time
 import weakref

@@ -1,7 +1,5 @@
 """Counts requests by slot, for the agent's load figures. See docs/internals/redis.md."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -1,7 +1,5 @@
 """Keeps a client from waiting for a dead server on every request."""
 
-from __future__ import annotations
-
 import time
 
 # The time between two probes is ten times what the failed attempt took, within these bounds.

@@ -1,7 +1,5 @@
 """Keeps a Redis password on this host, unless TLS protects it and verifies the server."""
 
-from __future__ import annotations
-
 import ipaddress
 import ssl
 from typing import Any

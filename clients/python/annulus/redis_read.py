@@ -1,7 +1,5 @@
 """Reads each key from the first of its replicas that can serve it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Maps the nodes of a ring to their Redis servers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

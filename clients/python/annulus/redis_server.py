@@ -1,7 +1,5 @@
 """Fenced requests to one Redis server, over a pool of connections."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

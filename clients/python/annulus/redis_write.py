@@ -1,7 +1,5 @@
 """Takes each key of a write to its owner, and then to the other servers of its slot."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 Clients share the file ``CLUSTER.revocations``: a SHA-256, and then a ``ServerList``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import logging

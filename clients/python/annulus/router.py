@@ -1,7 +1,5 @@
 """Sends a request to a key's nodes over the caller's own protocol, with retries."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import inspect

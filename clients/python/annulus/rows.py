@@ -1,7 +1,5 @@
 """Compares and searches flat tables, in which each row is rf handles."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence

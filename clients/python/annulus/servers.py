@@ -1,7 +1,5 @@
 """Tracks the control plane's servers as they are replaced."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Finds a key for each slot, for applications that compute slots themselves."""
 
-from __future__ import annotations
-
 from array import array
 from functools import lru_cache
 

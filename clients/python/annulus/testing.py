@@ -1,7 +1,5 @@
 """A ring for an application's tests, with no cluster."""
 
-from __future__ import annotations
-
 import hashlib
 import struct
 import threading

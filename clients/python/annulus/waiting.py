@@ -1,7 +1,5 @@
 """Waits of asyncio tasks: for news from another thread."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A model of a ring, and the snapshots and deltas that a server would publish for it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from random import Random

@@ -1,7 +1,5 @@
 """The ASGI middleware against the rules of docs/services/hooks.md."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """A table that is built on the previous one equals one that is built from its snapshot alone."""
 
-from __future__ import annotations
-
 import copy
 import unittest
 import weakref
@@ -186,7 +184,7 @@ class Incremental(unittest.TestCase):
             client = self.follow(ring)
             try:
                 message = client.assemble(bytes(replaced(good, at, byte ^ 1)))
-            except (Malformed, Refused):
+            except Malformed, Refused:
                 continue
             _, refusal = attempt(partial(opened, message, client.table().place))
             self.assertEqual(attempt(partial(client.take_full, message))[1], refusal)

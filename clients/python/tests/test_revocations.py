@@ -1,7 +1,5 @@
 """Processes that share the file of revocations."""
 
-from __future__ import annotations
-
 import fcntl
 import tempfile
 import unittest

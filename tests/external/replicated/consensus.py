@@ -246,7 +246,7 @@ class Replica:
         def ask(name: str) -> None:
             try:
                 reply = self.call_peer(name, state.addresses[name], operation, request)
-            except (Refused, OSError):
+            except Refused, OSError:
                 answers.put((name, False))
             else:
                 self._observe_term(reply["term"])

@@ -37,7 +37,7 @@ class Naming:
     """An atomic change of a directory's entries. `None` removes an entry."""
 
     event: int
-    entries: "dict[str, Inode | None]"
+    entries: dict[str, Inode | None]
 
 
 @dataclass
@@ -45,7 +45,7 @@ class Inode:
     is_dir: bool
     origin: Path | None = None
     size: int = 0
-    entries: "dict[str, Inode | None]" = field(default_factory=dict)
+    entries: dict[str, Inode | None] = field(default_factory=dict)
     writes: list[Write] = field(default_factory=list)
     namings: list[Naming] = field(default_factory=list)
     # The events at which each sync began and ended.

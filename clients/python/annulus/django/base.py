@@ -5,7 +5,6 @@ the shard's.
 """
 
 # mypy: allow-subclassing-any, allow-untyped-decorators
-from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -4,7 +4,6 @@ It also makes the ORM filter by the entered slots, where row security does not.
 """
 
 # mypy: allow-subclassing-any
-from __future__ import annotations
 
 from contextvars import ContextVar
 from typing import Any

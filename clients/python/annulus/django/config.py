@@ -1,7 +1,5 @@
 """The ``DATABASES`` and ``ANNULUS`` settings."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Mapping

@@ -1,7 +1,6 @@
 """Test databases, which have the guard and enforcement but no ring."""
 
 # mypy: allow-subclassing-any
-from __future__ import annotations
 
 import os
 import shutil

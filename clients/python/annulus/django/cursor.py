@@ -1,7 +1,5 @@
 """A cursor that chooses its connection at each statement."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Self

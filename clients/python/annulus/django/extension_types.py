@@ -4,8 +4,6 @@ Django looks up their OIDs on the configured host. Each shard has its own, and m
 reachable while that host is down.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.apps import apps

@@ -1,7 +1,5 @@
 """Transactions that stay open on several shards, so that none commits before all have done their work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 

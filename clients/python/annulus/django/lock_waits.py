@@ -4,8 +4,6 @@ For a tenant on the writer, one can wait for a row that the other has locked. Po
 no deadlock there, and the wait would keep the tenant's slot from ever moving.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Runs each view for its request's tenant."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Work that involves more than one tenant's rows."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager

@@ -1,7 +1,5 @@
 """Sends a tenant's work on shared and local tables to the configured host."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS

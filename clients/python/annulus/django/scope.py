@@ -1,7 +1,5 @@
 """The slots that the current thread or task works on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """One thread's connections to the shards."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from functools import partial

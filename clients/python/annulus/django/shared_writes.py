@@ -4,8 +4,6 @@ PostgreSQL's statistics count the rows that a session writes, also by raw SQL or
 trigger. The counts can include earlier transactions, so they are read at both ends.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from weakref import WeakKeyDictionary
 

@@ -4,8 +4,6 @@ The slots are entered around each statement, so that none stays entered in the t
 that a ``TestCase`` keeps open.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """What the adapter reads from the tables file."""
 
-from __future__ import annotations
-
 import os
 import tomllib
 from typing import Any

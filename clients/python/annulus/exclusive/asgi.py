@@ -1,7 +1,5 @@
 """ASGI types, and small functions on scopes and responses."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import Any

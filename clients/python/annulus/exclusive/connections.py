@@ -1,7 +1,5 @@
 """Pooled HTTP/1.1 connections to other services. Nothing here retries a request."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """A request or a task in flight, and how it is told to end."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

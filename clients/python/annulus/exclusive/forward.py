@@ -1,7 +1,5 @@
 """Forwards a request to the slot's owner, once, streaming both bodies."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

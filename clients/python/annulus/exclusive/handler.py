@@ -1,7 +1,5 @@
 """Runs an admitted request or WebSocket, and checks ownership before each write."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import ContextVar
 

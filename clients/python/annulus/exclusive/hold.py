@@ -1,7 +1,5 @@
 """A request that waits: its place among those for its key, and its caller's leaving."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from dataclasses import dataclass, field

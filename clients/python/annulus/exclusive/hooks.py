@@ -1,7 +1,5 @@
 """Serves the hook protocol of docs/services/hooks.md."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

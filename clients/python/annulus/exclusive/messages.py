@@ -1,7 +1,5 @@
 """Parses and validates the bodies of hook calls."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, field

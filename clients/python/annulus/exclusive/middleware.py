@@ -1,7 +1,5 @@
 """The public API, and the path of an application's request."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Lets a key function read the body, which the handler or the owner must still get."""
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from contextvars import ContextVar

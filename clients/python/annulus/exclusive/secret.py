@@ -1,7 +1,5 @@
 """The secret that hooks and transfers must carry."""
 
-from __future__ import annotations
-
 import hmac
 import os
 

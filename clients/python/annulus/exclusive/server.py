@@ -1,7 +1,5 @@
 """Serves the hooks of a process that has no web server, one call per connection."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from urllib.parse import unquote

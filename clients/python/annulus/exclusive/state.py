@@ -3,8 +3,6 @@
 Everything runs on one event loop, so the code between two awaits is atomic.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

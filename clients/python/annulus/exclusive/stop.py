@@ -3,8 +3,6 @@
 A grace for each batch would outlast the stop. All times are in seconds.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from .asgi import Scope

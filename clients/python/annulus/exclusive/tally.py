@@ -1,7 +1,5 @@
 """Counts the requests that ran here, for the response to ``lease``."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 MAX_SLOTS = 256

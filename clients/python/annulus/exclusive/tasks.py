@@ -1,7 +1,5 @@
 """Runs application code so that cancellation cannot hide that it is still running."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine

@@ -1,7 +1,5 @@
 """Both ends of the ``export`` call, which copies slots between services."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

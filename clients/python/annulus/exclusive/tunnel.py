@@ -1,7 +1,5 @@
 """Forwards a WebSocket to the slot's owner. ASGI passes messages, and not bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs the application's code for as long as a slot is owned."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ repeats while the server accepts connections, and the same login has never succe
 A pooler whose server is down accepts connections too, and then rejects the login.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Mapping

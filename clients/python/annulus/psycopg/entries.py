@@ -1,7 +1,5 @@
 """What a transaction enters: one tenant's slot, or a shard's part of all slots."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from typing import Any

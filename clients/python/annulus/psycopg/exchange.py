@@ -4,8 +4,6 @@ A query is a generator that yields whenever it must wait for the socket, so that
 code serves threads and asyncio.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections.abc import Callable, Generator

@@ -1,7 +1,5 @@
 """One attempt to open a transaction, and the errors after which another may follow."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any
@@ -84,7 +82,7 @@ class Attempt:
                 statements = f"BEGIN {mode}; SELECT {entry.columns(db, self._slot)}"
                 entry.accept((yield from query(db, statements, check)), self._slot)
                 return True
-            except (psycopg.Error, ShardingError, EpochMismatch):
+            except psycopg.Error, ShardingError, EpochMismatch:
                 if not db.closed:
                     yield from query(db, "ROLLBACK", check)
                 raise

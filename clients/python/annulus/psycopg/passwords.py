@@ -1,7 +1,5 @@
 """Keeps a password from an unverified server on another host, unless the user chose that."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import socket

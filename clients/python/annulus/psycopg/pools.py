@@ -4,8 +4,6 @@ psycopg_pool connects in the background, so its callers get a timeout in place o
 cause, such as a wrong password. Here the caller connects.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """An adapter's options for finding a shard, and the retries of a transaction's opening."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """The form of a tenant that the database and the client both hash."""
 
-from __future__ import annotations
-
 import re
 from uuid import UUID
 

@@ -1,7 +1,6 @@
 """A connection to the writer that enters no slot, and so refuses sharded tables."""
 
 # mypy: allow-subclassing-any
-from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
