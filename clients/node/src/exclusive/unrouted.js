@@ -34,7 +34,7 @@ export class UnroutedUpgrades {
     if (server) this.#own.add(server);
   }
 
-  /** @param {Server | undefined} server */
+  /** @param {Server | null | undefined} server */
   #watch(server) {
     if (!server?.listenerCount('upgrade') || routed.has(server) || this.#watched.has(server)) return;
     this.#watched.add(server);
