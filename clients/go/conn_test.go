@@ -34,7 +34,7 @@ type admitFunc func(stream grpc.ServerStream, headers metadata.MD) error
 func newNode(t *testing.T, name string, admit admitFunc, options ...grpc.ServerOption) *node {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	check(t, err)
-	n := &node{Member: annulus.Member{NodeID: name, Endpoint: testnet.DeadEndpoint(t), Service: listener.Addr().String()}}
+	n := &node{NodeID: name, Endpoint: testnet.DeadEndpoint(t), Service: listener.Addr().String()}
 	n.server = grpc.NewServer(append(options, grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
 		n.calls.Add(1)
 		if err := stream.RecvMsg(new(annulusv1.Refused)); err != nil {

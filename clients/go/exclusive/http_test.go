@@ -234,7 +234,7 @@ func TestForwardedRequestIsNeverSentTwice(t *testing.T) {
 
 func BenchmarkAdmission(b *testing.B) {
 	s, _ := New(Options{})
-	c := &slotsCall{identity: identity{Ring: "r", Node: "n1", Hash: "xxh3-64", SlotBits: 7}}
+	c := &slotsCall{Ring: "r", Node: "n1", Hash: "xxh3-64", SlotBits: 7}
 	if _, err := s.startSession(c); err != nil {
 		b.Fatal(err)
 	}
