@@ -96,7 +96,12 @@ class Waiting(unittest.IsolatedAsyncioTestCase):
         self.assertTrue(await cancel(await started(changes.__anext__())))
         self.assertEqual(self.fake._waiters._futures, set())
         self.fake.join("n2")
-        self.assertTrue(await cancel(await started(changes.__anext__())))
+        # A comparison that ends at once would not suspend the task.
+        cancelled = threading.Event()
+        self.addCleanup(cancelled.set)
+        with mock.patch("annulus.async_client.difference", lambda *_: cancelled.wait()):
+            self.assertTrue(await cancel(await started(changes.__anext__())))
+        cancelled.set()
         self.fake.join("n3")
         await self.ring.close()
         self.assertEqual([one.joined async for one in changes], [("n2", "n3")])
