@@ -13,9 +13,9 @@ export function connect(url) {
   for (const keyv of [counters, pages]) keyv.on('error', assert.ifError);
   return async (/** @type {number} */ n) => {
     for (let index = 0; index < 16; index++) {
-      const count = ((await counters.get(`counter:${index}`)) ?? 0) + 1;
+      const count = ((await counters.get(`keyv:counter:${index}`)) ?? 0) + 1;
       assert.equal(count, n);
-      assert.equal(await counters.set(`counter:${index}`, count), true);
+      assert.equal(await counters.set(`keyv:counter:${index}`, count), true);
     }
 
     const keys = Array.from({ length: 8 }, (_, index) => `${n}:${index}`);
