@@ -17,8 +17,8 @@ export const KEYS = [0, 1, 2, 3].map((slot) => CANDIDATES.find((key) => ring.loo
 
 /** A promise with an `open` method that resolves it. */
 export function gate() {
-  let open;
-  return Object.assign(new Promise((resolve) => (open = resolve)), { open });
+  const { promise, resolve } = Promise.withResolvers();
+  return Object.assign(promise, { open: resolve });
 }
 
 export async function listen(t, handler) {
