@@ -92,7 +92,7 @@ from annulus.django import ShardingError, delete_shared, each_shard, tenant, wri
 from django.contrib.auth.models import User
 from django.contrib.sessions.models import Session
 from django.db import DatabaseError, connection, router, transaction
-from django.db.models import Exists
+from django.db.models import Exists, Subquery, Value
 from django.test import TestCase, TransactionTestCase
 from .models import Task, Team
 
@@ -124,6 +124,16 @@ class Checks:
                     eval(query)
             user.save()
             user.team_set.set([team])
+
+    def test_a_save_that_reads_back_an_expression_is_checked(self):
+        with tenant(7):
+            task = Task.objects.create(team_id=7)
+            task.title = Value("saved")
+            task.save()
+            self.assertEqual(task.title, "saved")
+            task.title = Subquery(Session.objects.values("pk")[:1])
+            with self.assertRaises(ShardingError), transaction.atomic():
+                task.save()
 
     def test_all_shards_are_one_database(self):
         self.assertEqual(each_shard(Team.objects.count), [1])
@@ -843,7 +853,7 @@ class TestRunnerTest(DjangoCase):
         copy = self.copy_example("adopted")
         (copy / "tracker/test_more.py").write_text(RUNNER_TESTS)
         (copy / "team.json").write_text(json.dumps(FIXTURE))
-        self.assertIn("Ran 12 tests", self.manage(copy, "test", "--keepdb"))
+        self.assertIn("Ran 14 tests", self.manage(copy, "test", "--keepdb"))
         (copy / "tracker/migrations/0002_backfill.py").write_text(BACKFILL)
         output = self.manage(copy, "test", "--keepdb", "tracker.test_more")
-        self.assertRegex(output, r"(?s)Using existing test database.*Ran 8 tests")
+        self.assertRegex(output, r"(?s)Using existing test database.*Ran 10 tests")

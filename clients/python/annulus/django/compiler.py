@@ -5,6 +5,8 @@ It also makes the ORM filter by the entered slots, where row security does not.
 
 # mypy: allow-subclassing-any
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
@@ -83,11 +85,8 @@ class _Compiler(stock.SQLCompiler):
         column = config().tables.tenant_column(table)
         if column is None or not self.connection.must_filter():
             return None
-        alias, column = self.quote_name_unless_alias(alias), self._quote(column)
+        alias, column = self.quote_name(alias), self.quote_name(column)
         return f"annulus.is_entered(annulus.slot({alias}.{column}))"
-
-    def _quote(self, name: str) -> str:
-        return str(self.connection.ops.quote_name(name))
 
     def compile(self, node: Any) -> tuple[str, Any]:
         sql, params = super().compile(node)
@@ -108,7 +107,8 @@ class _Compiler(stock.SQLCompiler):
         if condition := self._condition(table, table):
             query.where.add(ExtraWhere([condition], []), AND)
 
-    def execute_sql(self, *arguments: Any, **options: Any) -> Any:
+    @contextmanager
+    def _checked(self) -> Iterator[None]:
         is_for_writer = self.using is ON_WRITER or self.using == SHARED_ALIAS
         is_for_tenant = not is_for_writer and self._is_routed_to_tenant()
         writer_token = _is_for_writer.set(is_for_writer)
@@ -117,10 +117,14 @@ class _Compiler(stock.SQLCompiler):
             if self.is_write:
                 self._check_target()
             with self.connection.compiled():
-                return super().execute_sql(*arguments, **options)
+                yield
         finally:
             _is_for_tenant.reset(tenant_token)
             _is_for_writer.reset(writer_token)
+
+    def execute_sql(self, *arguments: Any, **options: Any) -> Any:
+        with self._checked():
+            return super().execute_sql(*arguments, **options)
 
 
 class SQLCompiler(_Compiler):
@@ -141,6 +145,11 @@ class SQLUpdateCompiler(_Compiler, stock.SQLUpdateCompiler):
     def pre_sql_setup(self) -> None:
         super().pre_sql_setup()
         self._filter_target(self.query)
+
+    def execute_returning_sql(self, returning_fields: Any) -> Any:
+        """``save`` bypasses ``execute_sql`` when it reads back an expression's value."""
+        with self._checked():
+            return super().execute_returning_sql(returning_fields)
 
 
 class SQLDeleteCompiler(_Compiler, stock.SQLDeleteCompiler):
