@@ -1202,6 +1202,7 @@ type RemoveNodeRequest struct {
 	Burial              *Burial                `protobuf:"bytes,4,opt,name=burial,proto3" json:"burial,omitempty"`
 	ExpectedLayoutEpoch *uint64                `protobuf:"varint,5,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
 	// Accept that replicas will span fewer zones, if the node is the last of its zone. Needs feature level 7.
+	// Also accept that a cache's members delete keys which they hold but do not serve.
 	Accept        bool `protobuf:"varint,6,opt,name=accept,proto3" json:"accept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1939,7 +1940,7 @@ type MaintainRequest struct {
 	Node      string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
 	// The duration in ms of ring time, at most 7 days. Absent = end the maintenance.
 	ForMs *uint64 `protobuf:"varint,4,opt,name=for_ms,json=forMs,proto3,oneof" json:"for_ms,omitempty"`
-	// Accept that some slots may lose their quorum.
+	// Accept that some slots may lose their quorum, or that a cache may lose keys.
 	Accept        bool `protobuf:"varint,5,opt,name=accept,proto3" json:"accept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -1441,7 +1441,7 @@ type DeclareNodeRequest struct {
 	// HOST:PORT.
 	Address string `protobuf:"bytes,4,opt,name=address,proto3" json:"address,omitempty"`
 	Zone    string `protobuf:"bytes,5,opt,name=zone,proto3" json:"zone,omitempty"`
-	// Absent = 100.
+	// Absent = the weight of an earlier declaration, or else 100.
 	Weight *uint32 `protobuf:"varint,6,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
 	// To change a node's address: its current one, and the statement that nothing serves there any more. Omit
 	// the zone and weight then.

@@ -1632,7 +1632,7 @@ pub struct DeclareNodeRequest {
     pub address: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
     pub zone: ::prost::alloc::string::String,
-    /// Absent = 100.
+    /// Absent = the weight of an earlier declaration, or else 100.
     #[prost(uint32, optional, tag = "6")]
     pub weight: ::core::option::Option<u32>,
     /// To change a node's address: its current one, and the statement that nothing serves there any more. Omit
@@ -1780,6 +1780,7 @@ pub mod mover_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -2001,6 +2002,7 @@ pub mod mover_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with MoverServer.
@@ -3472,6 +3474,7 @@ pub struct RemoveNodeRequest {
     #[prost(uint64, optional, tag = "5")]
     pub expected_layout_epoch: ::core::option::Option<u64>,
     /// Accept that replicas will span fewer zones, if the node is the last of its zone. Needs feature level 7.
+    /// Also accept that a cache's members delete keys which they hold but do not serve.
     #[prost(bool, tag = "6")]
     pub accept: bool,
 }
@@ -3620,7 +3623,7 @@ pub struct MaintainRequest {
     /// The duration in ms of ring time, at most 7 days. Absent = end the maintenance.
     #[prost(uint64, optional, tag = "4")]
     pub for_ms: ::core::option::Option<u64>,
-    /// Accept that some slots may lose their quorum.
+    /// Accept that some slots may lose their quorum, or that a cache may lose keys.
     #[prost(bool, tag = "5")]
     pub accept: bool,
 }
@@ -4479,6 +4482,7 @@ pub mod admin_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -6301,6 +6305,7 @@ pub mod admin_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AdminServer.
@@ -10277,6 +10282,7 @@ pub mod watch_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -10418,6 +10424,7 @@ pub mod watch_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with WatchServer.
@@ -12084,6 +12091,7 @@ pub mod link_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -12227,6 +12235,7 @@ pub mod link_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with LinkServer.
@@ -12468,6 +12477,7 @@ pub mod peer_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -12873,6 +12883,7 @@ pub mod peer_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with PeerServer.
@@ -13798,6 +13809,7 @@ pub mod lookup_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -13912,6 +13924,7 @@ pub mod lookup_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with LookupServer.
@@ -14325,6 +14338,7 @@ pub mod raft_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -14635,6 +14649,7 @@ pub mod raft_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RaftServer.
