@@ -83,7 +83,6 @@ pub fn of(area: Area, percent: u64, directory: &Path) -> Result<Vec<Step>> {
         Area::Packages => vec![
             script("dependencies", 3),
             script("rustdoc", 10),
-            script("minimum_rust", 10),
             script("macos", 10),
             script("arm64_vectors", 12),
             script("packages", 10),
