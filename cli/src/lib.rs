@@ -54,7 +54,6 @@ use crate::{
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Parses the command line, runs the command and returns the exit code.
-#[must_use]
 pub fn run() -> ExitCode {
     let code = run_command();
     logging::stderr::flush();

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
+use rand::{RngExt as _, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
 /// An RNG seeded by the OS, or by a test that needs a reproducible run.
 #[derive(Debug)]
@@ -14,7 +14,7 @@ pub(crate) struct Random(Mutex<StdRng>);
 impl Random {
     pub(crate) fn new(seed: Option<u64>) -> Self {
         Self(Mutex::new(
-            seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64),
+            seed.map_or_else(rand::make_rng, StdRng::seed_from_u64),
         ))
     }
 

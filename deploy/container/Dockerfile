@@ -1,7 +1,7 @@
 # From the repository root: docker build -f deploy/container/Dockerfile -t annulus:0.7.0 .
 # To use a binary that you already have, add --build-context build=DIRECTORY, where DIRECTORY holds `annulus`.
 
-FROM docker.io/library/rust:1.95.0-slim-bookworm AS build
+FROM docker.io/library/rust:1.100.1-slim-bookworm AS build
 # Use the image's toolchain as it is. rust-toolchain.toml would download the linters.
 ENV RUSTUP_TOOLCHAIN=$RUST_VERSION
 WORKDIR /src

@@ -36,3 +36,7 @@ pub mod wait;
 
 pub use annulus_checker::{admin, judge, layout, prober, slots};
 pub use annulus_test_support::{cluster_limit, ports};
+
+// The `demo` feature only selects this crate's features.
+#[cfg(feature = "demo")]
+use regex as _;

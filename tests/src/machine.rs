@@ -54,7 +54,7 @@ impl Machine {
     /// If the namespaces cannot be created. Call [`unavailable_reason`] first.
     #[must_use]
     pub fn start(disk: Option<(&Path, u64)>) -> Self {
-        let (at, bytes) = disk.map_or((Path::new(""), 0), |disk| disk);
+        let (at, bytes) = disk.unwrap_or((Path::new(""), 0));
         let mut keeper = Command::new("unshare")
             .args(["--net", "--mount", "sh", "-c", KEEPER_SCRIPT, "sh"])
             .arg(at)

@@ -24,7 +24,7 @@ use crate::{
     types::sync::lock,
 };
 
-type Counts = SmallVec<[(Tag, u32); 1]>;
+type Counts = SmallVec<(Tag, u32), 1>;
 
 /// The key by which a slot's requests are counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

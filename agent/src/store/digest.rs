@@ -36,8 +36,8 @@ pub fn hash_parts(key: &[u8], version: Position, value: Option<&[u8]>) -> Record
 
 fn lanes(bytes: [u8; 32]) -> [u64; 4] {
     let mut lanes = [0; 4];
-    for (lane, chunk) in lanes.iter_mut().zip(bytes.chunks_exact(8)) {
-        *lane = u64::from_be_bytes(chunk.try_into().expect("chunks of 8 bytes"));
+    for (lane, chunk) in lanes.iter_mut().zip(bytes.as_chunks().0) {
+        *lane = u64::from_be_bytes(*chunk);
     }
     lanes
 }
@@ -108,8 +108,8 @@ impl Sum {
     #[must_use]
     pub fn to_bytes(&self) -> [u8; 32] {
         let mut bytes = [0; 32];
-        for (chunk, lane) in bytes.chunks_exact_mut(8).zip(self.lanes) {
-            chunk.copy_from_slice(&lane.to_be_bytes());
+        for (chunk, lane) in bytes.as_chunks_mut().0.iter_mut().zip(self.lanes) {
+            *chunk = lane.to_be_bytes();
         }
         bytes
     }

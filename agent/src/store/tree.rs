@@ -78,7 +78,7 @@ impl Leaves {
         let worth = (records / RECORDS_PER_LEAF).checked_ilog2().unwrap_or(0);
         while self.depth > worth {
             self.depth -= 1;
-            let pairs = self.leaves.chunks_exact(2).map(|pair| {
+            let pairs = self.leaves.as_chunks::<2>().0.iter().map(|pair| {
                 let mut both = pair[0];
                 both.sum.append(pair[1].sum);
                 both.key_bytes += pair[1].key_bytes;
@@ -104,8 +104,8 @@ impl Leaves {
         if other.len() != self.leaves.len() * 32 {
             return None;
         }
-        let pairs = (0..).zip(self.leaves.iter().zip(other.chunks_exact(32)));
-        let differ = pairs.filter(|(_, (leaf, other))| leaf.sum.to_bytes() != *other);
+        let pairs = (0..).zip(self.leaves.iter().zip(other.as_chunks::<32>().0));
+        let differ = pairs.filter(|(_, (leaf, other))| leaf.sum.to_bytes() != **other);
         Some(differ.map(|(at, _)| at).collect())
     }
 

@@ -342,7 +342,7 @@ mod tests {
     fn moving(epoch: u64, step: Step) -> Snapshot {
         let mut new = snapshot(epoch);
         new.members.push(member(2, MemberState::Copying));
-        let to = List::from_slice(&[Handle(0), Handle(2)]);
+        let to = List::from(&[Handle(0), Handle(2)]);
         let target = vec![SlotChange { slot: Slot(0), to }];
         new.transition = Some(Transition {
             replication: None,

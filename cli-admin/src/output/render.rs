@@ -152,7 +152,7 @@ pub async fn stdout_closed() {
 pub fn columns(header: &[&str]) -> Table {
     let mut table = Table::new();
     table
-        .load_preset(presets::NOTHING)
+        .load_style(presets::NOTHING)
         .set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(header.iter().copied());
     table.column_iter_mut().for_each(|column| {

@@ -9,7 +9,7 @@ use annulus_proto::snapshot::encode;
 use annulus_ring::{Epoch, Handle, Member, Slot, SlotTable};
 use annulus_test_support::rings;
 use prost::Message as _;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 use crate::{

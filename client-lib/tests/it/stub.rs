@@ -185,7 +185,7 @@ impl v1::watch_server::Watch for Handler {
     ) -> Result<Response<v1::ReportAppliedResponse>, Status> {
         let fewer = |left: u32| left.checked_sub(1);
         let (order, loses) = (Ordering::Relaxed, &self.0.loses);
-        if loses.fetch_update(order, order, fewer).is_ok() {
+        if loses.try_update(order, order, fewer).is_ok() {
             return Err(Status::unavailable("lost"));
         }
         lock(&self.0.reports).push(request.into_inner());

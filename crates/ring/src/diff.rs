@@ -83,8 +83,8 @@ pub fn diff(old: &RangeTable, new: &RangeTable) -> Vec<RangeChange> {
                 }
                 _ => changes.push(RangeChange {
                     range,
-                    old: List::from_slice(before),
-                    new: List::from_slice(after),
+                    old: List::from(before),
+                    new: List::from(after),
                 }),
             }
         }
@@ -119,7 +119,7 @@ pub fn apply(old: &RangeTable, rf: u8, changes: &[RangeChange]) -> Result<RangeT
     let ends = merged(old.tokens(), &edges);
     let mut lists: Vec<List> = ends
         .iter()
-        .map(|end| List::from_slice(old.lookup(end.0)))
+        .map(|end| List::from(old.lookup(end.0)))
         .collect();
     let mut touched = vec![false; ends.len()];
     for change in changes {

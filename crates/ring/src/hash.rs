@@ -141,7 +141,7 @@ impl HashName {
 }
 
 /// The prefix to hash before the key: empty for seed 0, otherwise the seed's 8 little-endian bytes.
-fn seeded(seed: u64) -> smallvec::SmallVec<[u8; 8]> {
+fn seeded(seed: u64) -> smallvec::SmallVec<u8, 8> {
     match seed {
         0 => smallvec::SmallVec::new(),
         seed => smallvec::SmallVec::from(seed.to_le_bytes()),

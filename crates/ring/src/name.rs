@@ -140,19 +140,27 @@ macro_rules! name {
 
 name!(
     /// A machine's name in one ring: 1 to 63 bytes.
-    NodeId, "node id", check
+    NodeId,
+    "node id",
+    check
 );
 name!(
     /// A ring's name: 1 to 63 bytes.
-    RingName, "ring name", check
+    RingName,
+    "ring name",
+    check
 );
 name!(
     /// A failure domain. A slot's replicas are spread across zones. 1 to 63 bytes.
-    Zone, "zone", check
+    Zone,
+    "zone",
+    check
 );
 name!(
     /// Where a node listens, as `host:port`: up to 255 bytes.
-    Endpoint, "endpoint", check_endpoint
+    Endpoint,
+    "endpoint",
+    check_endpoint
 );
 
 fn check_endpoint(what: &'static str, value: &str) -> Result<(), NameError> {

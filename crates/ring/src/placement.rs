@@ -39,7 +39,7 @@ pub fn diff(old: &SlotTable, new: &SlotTable) -> Vec<SlotChange> {
     );
     let change = |slot| SlotChange {
         slot,
-        to: List::from_slice(new.list(slot)),
+        to: List::from(new.list(slot)),
     };
     changed_slots(old, new).into_iter().map(change).collect()
 }

@@ -139,7 +139,7 @@ impl Rendezvous {
     /// Like [`Rendezvous::choose`], for a key's hash.
     #[must_use]
     pub fn choose_hash(&self, key: u64) -> Choice {
-        let mut chosen: SmallVec<[Bid; MAX_RF as usize]> = SmallVec::new();
+        let mut chosen: SmallVec<Bid, { MAX_RF as usize }> = SmallVec::new();
         let mut cap = self.zones.first_cap();
         while chosen.len() < self.zones.length() {
             // Replicas chosen in earlier rounds keep their positions.
@@ -169,7 +169,7 @@ impl Rendezvous {
     /// within rf and the per-zone limit.
     fn offer(
         &self,
-        chosen: &mut SmallVec<[Bid; MAX_RF as usize]>,
+        chosen: &mut SmallVec<Bid, { MAX_RF as usize }>,
         kept: usize,
         cap: usize,
         bid: Bid,

@@ -109,7 +109,7 @@ pub struct Group<'a> {
 }
 
 /// The quorums that a write must all satisfy: two from the joint step on, and otherwise one.
-pub type Groups<'a> = SmallVec<[Group<'a>; 2]>;
+pub type Groups<'a> = SmallVec<Group<'a>, 2>;
 
 /// The replication settings of the old and the new replica sets. They differ only while a transition
 /// changes rf, w or r.
@@ -162,7 +162,7 @@ impl<'a> RangeSets<'a> {
     /// ones.
     #[must_use]
     pub fn write_set(&self) -> List {
-        let mut set = List::from_slice(self.old);
+        let mut set = List::from(self.old);
         if self.step.is_some_and(|step| step >= Step::Writing) {
             set.extend(self.gainers());
         }
@@ -180,9 +180,9 @@ impl<'a> RangeSets<'a> {
         let old = group(self.old, quorums.old);
         match self.step {
             Some(Step::Joint | Step::Switched | Step::FlippingBack) => {
-                SmallVec::from_slice(&[old, group(self.new, quorums.new)])
+                SmallVec::from(&[old, group(self.new, quorums.new)])
             }
-            _ => SmallVec::from_slice(&[old]),
+            _ => SmallVec::from(&[old]),
         }
     }
 

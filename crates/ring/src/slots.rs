@@ -53,7 +53,7 @@ impl fmt::Display for Slot {
 }
 
 /// A replica set, owner first. Empty if no node holds the slot.
-pub type List = SmallVec<[Handle; 4]>;
+pub type List = SmallVec<Handle, 4>;
 
 /// The replication factor and the write and read quorums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -186,7 +186,7 @@ impl Strategy {
                     tokens: self.tokens(seed, &node.node_id, node.weight),
                 });
                 let ring = TokenTable::walk(rf, &nodes.collect::<Vec<_>>(), Zones::one_per_round)?;
-                fill(&|hash| List::from_slice(ring.ranges().lookup(hash)))
+                fill(&|hash| List::from(ring.ranges().lookup(hash)))
             }
             Self::Rendezvous => {
                 let ranking = Rendezvous::new(NODE_HASH, seed, rf, nodes)?.one_per_round();

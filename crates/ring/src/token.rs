@@ -73,11 +73,11 @@ impl TokenRange {
     /// The intersection: zero, one or two ranges, clockwise from this range's start. There are two if
     /// each range contains the other's start.
     #[must_use]
-    pub fn intersect(self, other: Self) -> SmallVec<[Self; 2]> {
+    pub fn intersect(self, other: Self) -> SmallVec<Self, 2> {
         // Handle the whole circle separately, so that its arbitrary start does not split the other range.
         match (self.start == self.end, other.start == other.end) {
-            (true, _) => return SmallVec::from_slice(&[other]),
-            (_, true) => return SmallVec::from_slice(&[self]),
+            (true, _) => return SmallVec::from(&[other]),
+            (_, true) => return SmallVec::from(&[self]),
             (false, false) => {}
         }
         // Use clockwise offsets from this range's start. This range is then 0 < offset <= length.

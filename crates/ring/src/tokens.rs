@@ -142,19 +142,19 @@ pub enum OverrideError {
 
 /// The bytes that are hashed to get token `index` of a node: 6 to 68 bytes.
 #[must_use]
-pub fn token_bytes(node: &NodeId, index: u32) -> SmallVec<[u8; 68]> {
+pub fn token_bytes(node: &NodeId, index: u32) -> SmallVec<u8, 68> {
     let mut bytes = named_bytes(node);
-    bytes.extend_from_slice(&index.to_le_bytes());
+    bytes.extend(&index.to_le_bytes());
     bytes
 }
 
 /// A node's ID, prefixed with its length.
-pub(crate) fn named_bytes(node: &NodeId) -> SmallVec<[u8; 68]> {
+pub(crate) fn named_bytes(node: &NodeId) -> SmallVec<u8, 68> {
     let name = node.as_str().as_bytes();
     let length = u8::try_from(name.len()).expect("a node id has at most 63 bytes");
     let mut bytes = SmallVec::new();
     bytes.push(length);
-    bytes.extend_from_slice(name);
+    bytes.extend(name);
     bytes
 }
 
@@ -300,10 +300,10 @@ impl TokenTable {
             Ok(place) if self.overrides[place].walked.as_slice() == list => {
                 self.overrides.remove(place);
             }
-            Ok(place) => self.overrides[place].list = List::from_slice(list),
+            Ok(place) => self.overrides[place].list = List::from(list),
             Err(_) if now == list => {}
             Err(place) => {
-                let (list, walked) = (List::from_slice(list), List::from_slice(now));
+                let (list, walked) = (List::from(list), List::from(now));
                 let entry = Override {
                     token,
                     list,

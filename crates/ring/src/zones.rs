@@ -78,7 +78,7 @@ impl Zones {
 
     /// Computes a replica set's shortage from the zones of its members.
     pub fn shortage(&self, zones: impl Iterator<Item = usize>) -> Shortage {
-        let mut found: smallvec::SmallVec<[usize; MAX_RF as usize]> = zones.collect();
+        let mut found: smallvec::SmallVec<usize, { MAX_RF as usize }> = zones.collect();
         let replicas = self.rf.saturating_sub(found.len());
         found.sort_unstable();
         found.dedup();

@@ -38,34 +38,42 @@ pub(crate) struct Certificate(pub TbsCertificate);
 impl Certificate {
     pub fn parse(der: &[u8]) -> Result<Self, String> {
         x509_cert::Certificate::from_der(der)
-            .map(|parsed| Self(parsed.tbs_certificate))
+            .map(|parsed| Self(parsed.tbs_certificate().clone()))
             .map_err(|error| format!("malformed certificate: {error}"))
     }
 
     pub fn expires_at(&self) -> SystemTime {
-        self.0.validity.not_after.to_system_time()
+        self.0.validity().not_after.to_system_time()
     }
 
     pub fn lifetime(&self) -> Duration {
-        let start = self.0.validity.not_before.to_system_time();
+        let start = self.0.validity().not_before.to_system_time();
         self.expires_at().duration_since(start).unwrap_or_default()
     }
 
     /// Whether `other` names this certificate as its issuer. The signature is not checked.
     pub fn issued(&self, other: &Self) -> bool {
-        if self.0.subject != other.0.issuer {
+        if self.0.subject() != other.0.issuer() {
             return false;
         }
         // A rotated CA often keeps its name.
-        let own = self.0.get::<SubjectKeyIdentifier>().ok().flatten();
-        let named = other.0.get::<AuthorityKeyIdentifier>().ok().flatten();
+        let own = self
+            .0
+            .get_extension::<SubjectKeyIdentifier>()
+            .ok()
+            .flatten();
+        let named = other
+            .0
+            .get_extension::<AuthorityKeyIdentifier>()
+            .ok()
+            .flatten();
         own.zip(named.and_then(|(_, named)| named.key_identifier))
             .is_none_or(|((_, own), named)| own.0 == named)
     }
 
     /// A certificate without the extension allows every usage.
     pub fn check_usage(&self, usage: Usage) -> Result<(), String> {
-        match self.0.get::<ExtendedKeyUsage>() {
+        match self.0.get_extension::<ExtendedKeyUsage>() {
             Ok(Some((_, allowed))) if !allowed.0.contains(&usage.oid) => Err(format!(
                 "the certificate lacks the extended key usage {}",
                 usage.name
@@ -75,7 +83,7 @@ impl Certificate {
     }
 
     pub fn check_dates(&self) -> Result<(), String> {
-        let start = self.0.validity.not_before.to_system_time();
+        let start = self.0.validity().not_before.to_system_time();
         if SystemTime::now() < start {
             let start = format_rfc3339_seconds(start);
             return Err(format!("the certificate is not valid until {start}"));
@@ -86,7 +94,7 @@ impl Certificate {
     pub fn identity(&self) -> Result<Identity, String> {
         let extension = self
             .0
-            .get::<SubjectAltName>()
+            .get_extension::<SubjectAltName>()
             .map_err(|error| format!("malformed subject alternative names: {error}"))?;
         let names = extension.iter().flat_map(|(_, names)| &names.0);
         let uris: Vec<_> = names

@@ -197,7 +197,10 @@ impl Credentials {
             if let Err(error) = intermediate.check_dates()
                 && !self.trusts_itself()
             {
-                return Err(format!("intermediate {}: {error}", intermediate.0.subject));
+                return Err(format!(
+                    "intermediate {}: {error}",
+                    intermediate.0.subject()
+                ));
             }
         }
         requirements

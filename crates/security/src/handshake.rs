@@ -67,7 +67,7 @@ fn next_expiry(intermediates: &[CertificateDer<'_>], now: UnixTime) -> u64 {
     intermediates
         .iter()
         .filter_map(|der| Certificate::parse(der).ok())
-        .map(|parsed| parsed.0.validity.not_after.to_unix_duration().as_secs())
+        .map(|parsed| parsed.0.validity().not_after.to_unix_duration().as_secs())
         .filter(|&expiry| expiry >= now.as_secs())
         .min()
         .unwrap_or(u64::MAX)

@@ -90,7 +90,7 @@ impl Authority {
             .filter_map(|der| Certificate::parse(der).ok())
             .find(|root| {
                 root.0
-                    .subject_public_key_info
+                    .subject_public_key_info()
                     .subject_public_key
                     .raw_bytes()
                     == key.public_key_raw()
@@ -167,7 +167,7 @@ impl Authority {
         let key = generate_key()?;
         let signed = params.signed_by(&key, &self.issuer).map_err(failed)?;
         let certificate = Certificate::parse(signed.der()).map_err(failed)?;
-        if certificate.0.issuer != self.certificate.0.subject {
+        if certificate.0.issuer() != self.certificate.0.subject() {
             return Err(failed(
                 "the CA's subject has an unsupported encoding; use the tool that created the CA",
             ));
@@ -182,7 +182,7 @@ impl Authority {
 
 impl fmt::Debug for Authority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Authority({})", self.certificate.0.subject)
+        write!(f, "Authority({})", self.certificate.0.subject())
     }
 }
 
@@ -236,7 +236,11 @@ impl Coverage {
         let unusable = |problem: String| Error::file(path, problem);
         let certificate = Certificate::parse(&read_certificates(path)?[0]).map_err(unusable)?;
         let identity = certificate.identity().map_err(unusable)?;
-        let extension = certificate.0.get::<SubjectAltName>().ok().flatten();
+        let extension = certificate
+            .0
+            .get_extension::<SubjectAltName>()
+            .ok()
+            .flatten();
         let names = extension.iter().flat_map(|(_, names)| &names.0);
         let hosts = names.filter_map(host_of).collect();
         Ok(Self { identity, hosts })
@@ -295,15 +299,15 @@ fn params(name: &str, from: SystemTime, until: SystemTime) -> Result<Certificate
 fn issuer_params(root: &Certificate) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
-    for attribute in root.0.subject.0.iter().flat_map(|set| set.0.iter()) {
+    for attribute in root.0.subject().iter() {
         let oid: Vec<_> = attribute.oid.arcs().map(u64::from).collect();
         params.distinguished_name.push(
             DnType::from_oid(&oid),
             String::from_utf8_lossy(attribute.value.value()),
         );
     }
-    if let Ok(Some((_, id))) = root.0.get::<SubjectKeyIdentifier>() {
-        params.key_identifier_method = KeyIdMethod::PreSpecified(id.0.into_bytes());
+    if let Ok(Some((_, id))) = root.0.get_extension::<SubjectKeyIdentifier>() {
+        params.key_identifier_method = KeyIdMethod::PreSpecified(id.0.into_bytes().into());
     }
     params
 }

@@ -348,10 +348,10 @@ impl Map {
         match self {
             Self::Slots { hash, seed, table } => {
                 let slot = Slot::of(hash.hash(*seed, key), table.bits());
-                list.extend_from_slice(table.list(slot));
+                list.extend(table.list(slot));
             }
-            Self::Live(ring) => list.extend_from_slice(ring.list(key)),
-            Self::Ring(ring) => list.extend_from_slice(ring.list(key)),
+            Self::Live(ring) => list.extend(ring.list(key)),
+            Self::Ring(ring) => list.extend(ring.list(key)),
             Self::Rendezvous(rendezvous) => *list = rendezvous.choose(key).list,
             Self::Ketama(ketama) => list.push(ketama.owner(key)),
             Self::Numbered {
@@ -455,7 +455,7 @@ fn assign(current: &SlotTable, nodes: &Nodes) -> Result<SlotTable, place::Assign
         .collect();
     let mut table = place::assign(current, &candidates)?;
     for (slot, successor) in place::even_owners(&table, &candidates) {
-        let mut list = List::from_slice(table.list(slot));
+        let mut list = List::from(table.list(slot));
         list.retain(|handle| *handle != successor);
         list.insert(0, successor);
         table.set(slot, &list);

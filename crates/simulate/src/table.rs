@@ -67,7 +67,7 @@ pub fn write_text(out: &mut dyn Write, tables: &[Table]) -> io::Result<()> {
         if !table.rows.is_empty() {
             let mut drawn = comfy_table::Table::new();
             drawn
-                .load_preset(presets::NOTHING)
+                .load_style(presets::NOTHING)
                 .set_content_arrangement(ContentArrangement::Disabled)
                 .set_header(table.header.iter().copied());
             for row in &table.rows {

@@ -8,7 +8,7 @@ const LINE_BYTES: usize = 33;
 fn line(text: &[u8]) -> impl Iterator<Item = u8> + use<> {
     let crc = crc32fast::hash(text);
     let bits = (0..32).map(move |bit| if crc >> bit & 1 == 1 { b'\t' } else { b' ' });
-    [b'\n'].into_iter().chain(bits)
+    std::iter::once(b'\n').chain(bits)
 }
 
 /// Appends the checksum of `text` to it.

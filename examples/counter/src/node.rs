@@ -5,7 +5,7 @@ use std::path::Path;
 use annulus_shard::{
     BoxError, Bytes, Change, Config, Shard, Slot, Storage, Visitor, client::Client,
 };
-use redb::{Database, ReadableDatabase as _, TableDefinition};
+use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 use tokio::net::TcpListener;
 use tonic::{Request, Response, Status};
 
@@ -32,7 +32,6 @@ impl Disk {
     }
 
     fn get(&self, slot: Slot, key: &[u8]) -> Result<Option<Bytes>> {
-        // The table must outlive the row, or redb may reuse its page.
         let table = self.0.begin_read()?.open_table(ROWS)?;
         let row = table.get((slot.0, key))?;
         Ok(row.map(|value| Bytes::copy_from_slice(value.value())))

@@ -39,7 +39,7 @@ impl Rng {
             let other = at + self.roll(handles.len() - at);
             handles.swap(at, other);
         }
-        List::from_slice(&handles[..length])
+        List::from(&handles[..length])
     }
 }
 
@@ -108,7 +108,7 @@ fn after(base: &Snapshot, base_checksum: Checksum, seed: u64) -> Snapshot {
     if rng.roll(3) == 0 && !new.members.is_empty() {
         let gone = new.members.remove(rng.roll(new.members.len())).handle;
         for slot in new.layout.slots.slots() {
-            let list = List::from_slice(new.layout.slots.list(slot));
+            let list = List::from(new.layout.slots.list(slot));
             let rest: List = list.into_iter().filter(|handle| *handle != gone).collect();
             new.layout.slots.set(slot, &rest);
         }

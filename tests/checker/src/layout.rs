@@ -69,7 +69,7 @@ fn check(
 /// A replica set without its order.
 #[must_use]
 pub fn sorted(replicas: &[Handle]) -> List {
-    let mut replicas = List::from_slice(replicas);
+    let mut replicas = List::from(replicas);
     replicas.sort_unstable();
     replicas
 }

@@ -46,7 +46,7 @@ pub async fn run(plan: ClientPlan, admin: AdminConfig) -> turmoil::Result {
         ..KvClientConfig::default()
     };
     let kv = KvClient::with_config(plan.watch()?, config);
-    for number in 0_u64.. {
+    for number in 0..u64::MAX {
         let ring = kv.ring().current();
         let Some(ring) = ring.filter(|_| plan.shared.with(|state| state.incident)) else {
             if ring_needs_records(&plan) {

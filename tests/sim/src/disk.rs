@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 /// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
@@ -221,11 +221,11 @@ impl Handle {
 }
 
 impl StorageBackend for Handle {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.reach()?.seen.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let state = self.reach()?;
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
         let bytes = state.seen.get(offset..offset + out.len());
@@ -234,14 +234,14 @@ impl StorageBackend for Handle {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut state = self.change()?;
         let len = usize::try_from(len).map_err(io::Error::other)?;
         state.seen.resize(len, 0);
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut state = self.change()?;
         if let Some(mut random) = state.failing_sync.take() {
             tear(
@@ -249,7 +249,7 @@ impl StorageBackend for Handle {
                 &mut state.synced,
                 &mut random,
             );
-            return Err(io::Error::other("the sync failed"));
+            return Err(io::Error::other("the sync failed").into());
         }
         state.write_back();
         let DiskState {
@@ -262,7 +262,7 @@ impl StorageBackend for Handle {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut state = self.change()?;
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
         put(&mut state.seen, offset, data);

@@ -90,7 +90,7 @@ impl ClientPlan {
         );
         let mut random = fastrand::Rng::with_seed(self.seed);
         let mut skew = fastrand::Rng::with_seed(!self.seed);
-        for number in 1.. {
+        for number in 1..u64::MAX {
             let slowdown = if self.shared.with(|state| state.light_load) {
                 8.0
             } else {

@@ -46,7 +46,7 @@ pub fn ring(epoch: u64) -> Snapshot {
 pub fn moving(epoch: u64, step: Step) -> Snapshot {
     let mut snapshot = ring(epoch);
     let list = snapshot.layout.slots.list(Slot(0));
-    let to = List::from_slice(&[list[1], list[0]]);
+    let to = List::from(&[list[1], list[0]]);
     snapshot.transition = Some(Transition {
         id: TransitionId(1),
         step,
@@ -249,5 +249,5 @@ pub fn damaged(epoch: u64) -> Vec<(&'static str, v1::SnapshotBytes, &'static str
 }
 
 fn list() -> List {
-    List::from_slice(&[Handle(0), Handle(2)])
+    List::from(&[Handle(0), Handle(2)])
 }

@@ -231,7 +231,7 @@ async fn each_condition_has_the_same_severity_in_the_rpc_the_metric_and_check() 
             .replace("HEALTH_", "")
             .to_lowercase();
         // The second status is from a server that predates severities. The CLI then looks for stuck changes itself.
-        let older = Some(ring_with(code)).filter(|_| code != Code::ChangeStuck);
+        let older = (code != Code::ChangeStuck).then(|| ring_with(code));
         for status in [status].into_iter().chain(older) {
             let report = report(status).await;
             assert_eq!(report["status"], health, "{code:?}");

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use annulus_balance::{Balancer, MAX_MOVES, Node, Plan, Ring, Sample};
 use annulus_ring::{Handle, List, Slot, SlotTable};
-use rand::{Rng, SeedableRng, rngs::SmallRng, seq::index};
+use rand::{RngExt as _, SeedableRng, rngs::SmallRng, seq::index};
 
 pub struct Cluster {
     pub table: SlotTable,
@@ -73,7 +73,7 @@ impl Cluster {
     }
 
     pub fn set_owner(&mut self, slot: Slot, owner: Handle) {
-        let mut list = List::from_slice(self.table.list(slot));
+        let mut list = List::from(self.table.list(slot));
         list.remove(list.iter().position(|handle| *handle == owner).unwrap_or(0));
         list.insert(0, owner);
         self.table.set(slot, &list);

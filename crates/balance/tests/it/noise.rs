@@ -1,6 +1,6 @@
 //! Short rounds at low request rates, where single samples are far from the true load.
 
-use rand::Rng;
+use rand::RngExt as _;
 
 use crate::cluster::Cluster;
 

@@ -2,7 +2,7 @@
 
 use annulus_balance::Sample;
 use annulus_ring::{Handle, Slot};
-use rand::{Rng, seq::IndexedRandom};
+use rand::{RngExt as _, seq::IndexedRandom};
 
 use crate::cluster::Cluster;
 

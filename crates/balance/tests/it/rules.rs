@@ -244,7 +244,7 @@ fn a_short_lull_undoes_nothing_and_a_long_one_restores_the_weights() {
 #[test]
 fn spreading_follows_the_load_or_the_weights_if_nothing_is_measured() {
     let evacuate = |cluster: &mut Cluster| {
-        let candidates = |slot| (slot, List::from_slice(&cluster.table.list(slot)[1..]));
+        let candidates = |slot| (slot, List::from(&cluster.table.list(slot)[1..]));
         let slots: Vec<_> = cluster.owned(0).into_iter().rev().map(candidates).collect();
         let owners = cluster.balancer.spread(&cluster.ring(), slots);
         assert_eq!(

@@ -135,7 +135,7 @@ fn checked_target(ring: &RingState, moves: &Moves) -> Result<Vec<SlotChange>, Re
             if !receives || !(ring.config.replication.rf == 1 || list.contains(&to.handle)) {
                 return fault(TargetFault::NotEligible(to.handle.0));
             }
-            let to = List::from_slice(&[to.handle]);
+            let to = List::from(&[to.handle]);
             target.push(SlotChange { slot, to });
         }
     }

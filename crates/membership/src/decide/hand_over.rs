@@ -225,7 +225,7 @@ pub(super) fn in_order(ring: &RingState, slots: &[Slot], most: usize) -> Result<
 /// A slot's replica set with `owner` moved to the front.
 pub(crate) fn reordered(ring: &RingState, slot: Slot, owner: Handle) -> (Slot, List) {
     let old = ring.slots.list(slot);
-    let mut list = List::from_slice(&[owner]);
+    let mut list = List::from(&[owner]);
     list.extend(old.iter().copied().filter(|handle| *handle != owner));
     (slot, list)
 }
@@ -233,7 +233,7 @@ pub(crate) fn reordered(ring: &RingState, slot: Slot, owner: Handle) -> (Slot, L
 /// The decision that makes `successor` the owner of the batch's slots.
 pub(super) fn committed(ring: &RingState, batch: &HandoverBatch, successor: Handle) -> Decision {
     let reorder = |slot: &Slot| match ring.capabilities().switches_by_batch {
-        true => (*slot, List::from_slice(&[successor])),
+        true => (*slot, List::from(&[successor])),
         false => reordered(ring, *slot, successor),
     };
     let (batch, lists) = (batch.id, batch.slots.iter().map(reorder).collect());

@@ -89,7 +89,7 @@ impl RingState {
         avoided: &BTreeMap<NodeId, Spans>,
         now_ms: u64,
     ) {
-        let readers = List::from_slice(self.sets(slot).read_set());
+        let readers = List::from(self.sets(slot).read_set());
         let up = readers.iter().filter(|handle| self.is_up(**handle));
         let best = up
             .filter_map(|handle| self.by_handle(*handle))
@@ -117,7 +117,7 @@ impl RingState {
         if next == readers[0] {
             return;
         }
-        let mut old = List::from_slice(self.slots.list(slot));
+        let mut old = List::from(self.slots.list(slot));
         if let Some(at) = old.iter().position(|handle| *handle == next) {
             old[..=at].rotate_right(1);
             self.slots.set(slot, &old);
@@ -134,7 +134,7 @@ impl RingState {
     fn start_refill(&mut self, now_ms: u64) {
         let (mut target, mut refilling) = (BTreeMap::new(), BTreeSet::new());
         for (member, slot) in self.refillable().collect::<Vec<_>>() {
-            let mut list = List::from_slice(self.slots.list(slot));
+            let mut list = List::from(self.slots.list(slot));
             target.entry(slot).or_insert_with(|| list.clone());
             list.retain(|handle| *handle != member);
             self.slots.set(slot, &list);

@@ -69,9 +69,10 @@ fn row(bytes: &[u8]) -> Option<(SlotChange, &[u8])> {
     let (slot, rest) = bytes.split_first_chunk()?;
     let (count, rest) = rest.split_first()?;
     let (handles, rest) = rest.split_at_checked(2 * usize::from(*count))?;
-    let handles = handles.chunks_exact(2);
+    let (handles, _) = handles.as_chunks();
     let to: List = handles
-        .map(|handle| Handle(u16::from_le_bytes([handle[0], handle[1]])))
+        .iter()
+        .map(|handle| Handle(u16::from_le_bytes(*handle)))
         .collect();
     let slot = Slot(u32::from_le_bytes(*slot));
     Some((SlotChange { slot, to }, rest))

@@ -106,7 +106,7 @@ mod tests {
             slots.set(Slot(slot), &list);
         }
         let target: Vec<(Slot, List)> = [(0, [b, c]), (1, [b, c]), (2, [a, c])]
-            .map(|(slot, list)| (Slot(slot), List::from_slice(&list)))
+            .map(|(slot, list)| (Slot(slot), List::from(&list)))
             .to_vec();
         let count = |handle| {
             moved(

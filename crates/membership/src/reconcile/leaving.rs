@@ -80,7 +80,7 @@ pub(crate) fn from_outgoing_owners(
     };
     let choices = required.map(|(slot, _)| {
         let sets = ring.sets(slot);
-        let mut staying = List::from_slice(sets.new);
+        let mut staying = List::from(sets.new);
         staying.retain(|handle| sets.old.contains(handle) && is_staying(ring, reports, *handle));
         if staying.iter().any(has_room) {
             staying.retain(|handle| has_room(handle));

@@ -72,7 +72,7 @@ pub(crate) fn next_link(
 /// `old` with one more replica of `goal`, or several if departures, rf or zone spread require it.
 fn toward(whole: &SetConstraints, old: &[Handle], goal: &[Handle]) -> List {
     let spread = |list: &[Handle]| whole.zones.over(list).min(whole.spread);
-    let mut list = List::from_slice(old);
+    let mut list = List::from(old);
     list.retain(|handle| whole.zones.zone(*handle).is_some());
     loop {
         let (incoming, outgoing) = (without(goal, &list), without(&list, goal));

@@ -116,7 +116,7 @@ impl RingState {
 
     /// Points the target of an exclusive ring's transition back at the switched slots' earlier owners.
     pub(crate) fn reverse_target(&mut self) {
-        let back = |(slot, origin)| (slot, List::from_slice(&[origin]));
+        let back = |(slot, origin)| (slot, List::from(&[origin]));
         let target = self.switched_slots().map(back).collect();
         if let Some(transition) = &mut self.transition {
             transition.target = target;

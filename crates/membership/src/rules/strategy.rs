@@ -186,8 +186,7 @@ impl Fold {
         let changes = table.slots().filter_map(|slot| {
             let (old, new) = (ring.slots.list(slot), table.list(slot));
             let same = old.len() == new.len() && new.iter().all(|node| old.contains(node));
-            (all_change || !same)
-                .then(|| chain::with_holder_first(ring, slot, List::from_slice(new)))
+            (all_change || !same).then(|| chain::with_holder_first(ring, slot, List::from(new)))
         });
         Ok(changes.collect())
     }

@@ -68,7 +68,7 @@ impl State {
 fn merged(waiting: &BTreeMap<Slot, List>, finished: &BTreeMap<Slot, List>) -> Vec<SlotChange> {
     let change = |(slot, to): (&Slot, &List)| SlotChange {
         slot: *slot,
-        to: List::from_slice(to),
+        to: to.clone(),
     };
     let mut target = Vec::with_capacity(waiting.len() + finished.len());
     let mut finished = finished.iter().peekable();

@@ -264,7 +264,7 @@ impl Ring {
             .filter(|slot| ring.slots.list(*slot)[0] == dead);
         let lists = owned.map(|slot| SlotChange {
             slot,
-            to: List::from_slice(&[heir]),
+            to: List::from(&[heir]),
         });
         RingCommand::Reassign {
             change,

@@ -39,7 +39,7 @@ type Estimate = Option<(Vec<v1::StoreSize>, Instant)>;
 impl<P: Perform> Mover<P> {
     pub(super) async fn report_sizes(&self) -> Infallible {
         let Some(interval) = self.performer.size_interval() else {
-            return std::future::pending().await;
+            std::future::pending().await
         };
         let (maps, estimates) = (watch::Sender::new(None), watch::Sender::new(None));
         tokio::select! {

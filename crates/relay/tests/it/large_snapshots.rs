@@ -30,7 +30,7 @@ fn ring(members: u16, slot_bits: u8, rf: u8, moving: bool) -> Snapshot {
     to.reverse();
     let change = |slot| SlotChange {
         slot,
-        to: List::from_slice(&to),
+        to: List::from(&to[..]),
     };
     let target = slots.slots().map(change).collect();
     let member = |handle| Member {

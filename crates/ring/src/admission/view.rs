@@ -198,7 +198,7 @@ impl NodeView {
     #[must_use]
     pub fn write_set(&self, slot: Slot) -> Vec<Peer> {
         let sets = self.sets(slot);
-        let gainers: SmallVec<[Handle; 4]> = match sets.step {
+        let gainers: SmallVec<Handle, 4> = match sets.step {
             Some(Step::Switched) | None => SmallVec::new(),
             Some(_) => sets.gainers().collect(),
         };

@@ -45,7 +45,7 @@ pub(super) fn finish(current: &SlotTable, work: &Work<'_>) -> SlotTable {
             let pinned = work.pins.owner(at).filter(|node| from.contains(node));
             choices.push(Choice {
                 slot: slot(at),
-                from: pinned.map_or_else(|| from.into(), |node| Row::from_slice(&[node])),
+                from: pinned.map_or_else(|| from.into(), |node| Row::from(&[node])),
                 owner: None,
             });
         }
@@ -86,7 +86,7 @@ pub(super) fn even(table: &SlotTable, nodes: &[Node], pinned: &[Pin]) -> Vec<(Sl
         let mut owner = list.first().and_then(known);
         if let Some(node) = pinned.get(&slot).filter(|node| from.contains(node)) {
             owner = owner.filter(|owner| owner == node);
-            from = Row::from_slice(&[*node]);
+            from = Row::from(&[*node]);
         }
         if let Some(owner) = owner {
             owned[usize::from(owner)] += 1;

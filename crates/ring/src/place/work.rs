@@ -14,7 +14,7 @@ pub(super) struct Node {
 }
 
 /// A replica set as node indexes.
-pub(super) type Row = SmallVec<[u16; 8]>;
+pub(super) type Row = SmallVec<u16, 8>;
 
 /// Which current replicas must stay when the assigner changes a replica set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

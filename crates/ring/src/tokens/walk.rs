@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use crate::{Token, slots::MAX_RF, zones::Zones};
 
 /// A replica set as node indexes.
-pub(super) type Row = SmallVec<[u16; MAX_RF as usize]>;
+pub(super) type Row = SmallVec<u16, { MAX_RF as usize }>;
 
 /// The replica set of every distinct token, sorted by token. `points` must be sorted by (token, node),
 /// and `zone_of` is indexed by node.
@@ -79,7 +79,7 @@ struct Seen {
 }
 
 /// The first rf nodes of one zone, clockwise from the current point.
-type Front = SmallVec<[Seen; MAX_RF as usize]>;
+type Front = SmallVec<Seen, { MAX_RF as usize }>;
 
 /// Runs the walk over each zone's nearest nodes (at most 6 x 7), raising the zone cap as needed.
 fn merge(fronts: &[Front], zones: &Zones) -> Row {

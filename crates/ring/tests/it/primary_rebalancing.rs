@@ -23,7 +23,7 @@ fn table(lists: &[Vec<u16>]) -> SlotTable {
     let mut table = SlotTable::empty(BITS, rf);
     for (slot, list) in (0..).zip(lists) {
         let handles: Vec<Handle> = list.iter().copied().map(Handle).collect();
-        table.set(Slot(slot), &List::from_slice(&handles));
+        table.set(Slot(slot), &List::from(&handles[..]));
     }
     table
 }
@@ -41,7 +41,7 @@ fn first_batch(table: &SlotTable, candidates: &[Candidate]) -> Vec<(Slot, Handle
 
 fn hand_over(table: &mut SlotTable, batch: &[(Slot, Handle)]) {
     for (slot, to) in batch {
-        let mut list = List::from_slice(table.list(*slot));
+        let mut list = List::from(table.list(*slot));
         let at = list.iter().position(|handle| handle == to).unwrap();
         list[..=at].rotate_right(1);
         table.set(*slot, &list);

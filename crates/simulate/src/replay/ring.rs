@@ -79,7 +79,7 @@ impl SimulatedRing {
             });
             self.balancer.started(&plan);
             for step in &plan.moves {
-                let mut list = List::from_slice(self.table.list(step.slot));
+                let mut list = List::from(self.table.list(step.slot));
                 let position = list.iter().position(|handle| *handle == step.to);
                 list.remove(position.unwrap_or(0));
                 list.insert(0, step.to);

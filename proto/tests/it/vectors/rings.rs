@@ -196,7 +196,7 @@ impl Rings {
         });
         self.publish("a hand-over of three ranges", |next| {
             for slot in [0, 100, 255].map(Slot) {
-                let mut list = List::from_slice(next.layout.slots.list(slot));
+                let mut list = List::from(next.layout.slots.list(slot));
                 list.swap(0, 1);
                 next.layout.slots.set(slot, &list);
             }
@@ -248,7 +248,7 @@ impl Rings {
             let table = &wider.layout.slots;
             let change = |slot| SlotChange {
                 slot,
-                to: List::from_slice(table.list(slot)),
+                to: List::from(table.list(slot)),
             };
             next.transition = Some(Transition {
                 id: TransitionId(id),

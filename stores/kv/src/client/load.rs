@@ -402,6 +402,10 @@ impl Load {
     ///
     /// # Errors
     /// [`FillError`] if some keys were not written within the limits.
+    #[expect(
+        clippy::result_large_err,
+        reason = "it is returned once for a whole load"
+    )]
     pub async fn fill(&mut self, limits: impl Into<Limits>) -> Result<Filled, FillError> {
         self.fill_counting(limits, &AtomicUsize::new(0)).await
     }
@@ -410,6 +414,10 @@ impl Load {
     ///
     /// # Errors
     /// As [`Self::fill`].
+    #[expect(
+        clippy::result_large_err,
+        reason = "it is returned once for a whole load"
+    )]
     pub async fn fill_counting(
         &mut self,
         limits: impl Into<Limits>,

@@ -119,7 +119,7 @@ fn open_faulty(inner: EngineKind, dir: &Path) -> Result<(Store, Arc<Faults>), Op
 /// Lowers the counter, unless it is 0.
 fn count_down(counter: &AtomicU64) -> bool {
     let lower = |left: u64| left.checked_sub(1);
-    (counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, lower)).is_ok()
+    (counter.try_update(Ordering::SeqCst, Ordering::SeqCst, lower)).is_ok()
 }
 
 impl Engine for Faulty {

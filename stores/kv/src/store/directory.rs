@@ -293,7 +293,7 @@ impl Directory {
             meta.insert(format!("{ENGINE_PREFIX}{}", kind.name).as_str(), 1)?;
             drop(meta);
             txn.commit()?;
-            database.compact()?;
+            database.compact(redb::CompactionMode::Balanced)?;
             Ok(())
         };
         write().map_err(|error| OpenError::redb(&partial, error))?;

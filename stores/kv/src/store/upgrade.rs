@@ -185,7 +185,7 @@ impl Source {
                 areas.insert(id, area);
             }
         }
-        let slot_bits = txn.open_table(META)?.get(SLOT_BITS_KEY)?;
+        let slot_bits = txn.open_table(META)?.get_owned(SLOT_BITS_KEY)?;
         let slot_bits = slot_bits.map_or(0, |bits| bits.value() as u32);
         let rows = txn.open_table(RECORDS)?.len()?;
         fingerprint.update(&rows.to_be_bytes());

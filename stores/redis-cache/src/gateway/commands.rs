@@ -20,7 +20,7 @@ const OTHER_DATABASE: &str = "it uses another database";
 const STANDALONE: &str = "clients must use standalone mode";
 const FUNCTIONS: &str = "functions are not loaded on the servers";
 
-pub(crate) type Keys = SmallVec<[Bytes; 1]>;
+pub(crate) type Keys = SmallVec<Bytes, 1>;
 
 #[derive(Debug)]
 pub(super) struct Spec {

@@ -330,7 +330,9 @@ impl Ring {
             resp::number(&args[0]).ok_or_else(|| Failure::refused("ERR invalid cursor"))?;
         let options = Vec::from_iter(args[1..].iter().map(|word| &word[..]));
         let count = (options
-            .chunks_exact(2)
+            .as_chunks::<2>()
+            .0
+            .iter()
             .rfind(|pair| pair[0].eq_ignore_ascii_case(b"count")))
         .and_then(|pair| resp::number(pair[1]));
         let cursor = Cursor::decode(cursor);

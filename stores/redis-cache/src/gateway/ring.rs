@@ -241,7 +241,7 @@ impl Ring {
         (protocol, paid): (Protocol, &mut Lease),
         mut each: impl FnMut(Unit),
     ) {
-        let mut jobs: SmallVec<[(Rc<Backend>, Vec<Unit>); 4]> = SmallVec::new();
+        let mut jobs: SmallVec<(Rc<Backend>, Vec<Unit>), 4> = SmallVec::new();
         for mut unit in units {
             match self.destination(view, &unit) {
                 Ok(backend) => match jobs.iter_mut().find(|(it, _)| Rc::ptr_eq(it, &backend)) {
@@ -254,7 +254,7 @@ impl Ring {
                 }
             }
         }
-        let submitted: SmallVec<[_; 4]> =
+        let submitted: SmallVec<_, 4> =
             SmallVec::from_iter(jobs.iter_mut().map(|(backend, units)| {
                 let (units, lease) = (std::mem::take(units), paid.sibling());
                 backend.submit(Job { units, lease }, protocol)

@@ -33,7 +33,7 @@ pub(super) async fn run(
         seen: Recorder::of(String::new()),
     };
     bootstrap(&admin, servers, mode, &shared).await;
-    for poll in 0_u64.. {
+    for poll in 0..u64::MAX {
         if let Some(order) = shared.with(|state| state.order.clone()) {
             let id = admin.client.request_id();
             let mut outcome = Outcome::Unknown;

@@ -133,7 +133,7 @@ impl Driver {
     pub fn drain(&mut self) -> Result<u64> {
         let members = self.members()?;
         let (node, _) = &members[0];
-        let zone = Some(zone_of(node)).filter(|_| self.setup.is_zoned);
+        let zone = self.setup.is_zoned.then(|| zone_of(node));
         let neighbors = members
             .iter()
             .filter(|(other, _)| Some(zone_of(other)) == zone);

@@ -39,7 +39,7 @@ async fn program(plan: ClientPlan, dir: PathBuf, seen: Arc<Seen>) -> turmoil::Re
     let client = plan.builder().cache_dir(dir).connect_lazy()?;
     // Only the first start waits here. Later starts find the cache file.
     client.ready(OUTAGE).await?;
-    for at in 0.. {
+    for at in 0..u32::MAX {
         let found = client.lookup(key(at).as_bytes()).is_ok();
         seen.lookups.fetch_add(1, Ordering::Relaxed);
         seen.failed.fetch_add(u64::from(!found), Ordering::Relaxed);

@@ -173,7 +173,7 @@ impl RingState {
             return;
         };
         for (slot, set) in slot_move.slots.iter().zip(&mut slot_move.other_sets) {
-            let new = std::mem::replace(set, List::from_slice(self.slots.list(*slot)));
+            let new = std::mem::replace(set, List::from(self.slots.list(*slot)));
             if self.cache_round().is_some() {
                 self.credit_round(*slot, new[0]);
             }

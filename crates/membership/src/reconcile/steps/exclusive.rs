@@ -147,7 +147,7 @@ pub(super) fn reassign(state: &State, ring: &RingState, reports: &Reports) -> Op
     let table = placed.ok()?.table;
     let lists = ring.owned_by(dead).map(|slot| SlotChange {
         slot,
-        to: List::from_slice(table.list(slot)),
+        to: List::from(table.list(slot)),
     });
     let lists = lists.collect();
     let report = ring

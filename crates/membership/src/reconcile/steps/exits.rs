@@ -156,7 +156,7 @@ fn evacuate(ring: &RingState, changes: Vec<ChangeId>, heirs: &[Candidate]) -> Op
         .filter(|slot| leavers.contains(&ring.slots.list(*slot)[0]));
     let target = owned.map(|slot| SlotChange {
         slot,
-        to: List::from_slice(table.list(slot)),
+        to: List::from(table.list(slot)),
     });
     let target = target.collect();
     Some(RingCommand::Evacuate { changes, target })

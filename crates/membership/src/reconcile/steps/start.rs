@@ -167,7 +167,7 @@ pub(super) fn begin_empty(ring: &RingState, reports: &Reports) -> Option<RingCom
         .into_iter()
         .map(|slot| SlotChange {
             slot,
-            to: List::from_slice(table.list(slot)),
+            to: List::from(table.list(slot)),
         })
         .collect();
     let listed: BTreeSet<Handle> = lists

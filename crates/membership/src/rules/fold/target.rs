@@ -45,7 +45,7 @@ impl Fold {
         let may_replace_all = ring.may_replace_all(table.rf());
         for slot in ring.slots.slots() {
             let old = ring.slots.list(slot);
-            let mut list = List::from_slice(table.list(slot));
+            let mut list = List::from(table.list(slot));
             let holder_is_first = match (old.first(), list.first()) {
                 _ if may_replace_all && !old.iter().any(|held| list.contains(held)) => true,
                 (Some(owner), Some(first)) if list.contains(owner) => first == owner,
@@ -129,7 +129,7 @@ impl Fold {
         }
         let change = |slot| SlotChange {
             slot,
-            to: List::from_slice(table.list(slot)),
+            to: List::from(table.list(slot)),
         };
         table.slots().map(change).collect()
     }
@@ -171,7 +171,7 @@ impl Fold {
                 continue;
             };
             for slot in ring.slots.slots() {
-                let mut list = List::from_slice(table.list(slot));
+                let mut list = List::from(table.list(slot));
                 let Some(at) = list.iter().position(|handle| *handle == old.handle) else {
                     continue;
                 };

@@ -47,7 +47,7 @@ fn early_reassign(ring: &RingState) -> Option<RingCommand> {
         .filter(|slot| ring.slots.list(*slot)[0] == dead);
     let lists = owned.map(|slot| SlotChange {
         slot,
-        to: List::from_slice(&[heir.handle]),
+        to: List::from(&[heir.handle]),
     });
     Some(RingCommand::Reassign {
         change,

@@ -109,7 +109,7 @@ impl Memory {
         self.lists = ring
             .slots
             .slots()
-            .map(|slot| List::from_slice(ring.slots.list(slot)))
+            .map(|slot| List::from(ring.slots.list(slot)))
             .collect();
         for (node, over) in &mut self.over {
             if let Some(registered) = ring.registered(node) {
@@ -130,7 +130,7 @@ impl Memory {
         if id(after).is_some() && id(before) != id(after) {
             let slots = before.slots.slots();
             self.lists = slots
-                .map(|slot| List::from_slice(before.slots.list(slot)))
+                .map(|slot| List::from(before.slots.list(slot)))
                 .collect();
         }
         for (node, member) in &before.members {

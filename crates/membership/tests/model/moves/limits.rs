@@ -144,7 +144,7 @@ fn thins(world: &mut World) {
         };
         let kept = ring.retained.iter().flat_map(|copies| copies.kept.clone());
         for slot in kept.collect::<BTreeSet<_>>() {
-            let mut list = List::from_slice(ring.slots.list(slot));
+            let mut list = List::from(ring.slots.list(slot));
             list.pop();
             ring.slots.set(slot, &list);
         }

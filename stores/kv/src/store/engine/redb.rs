@@ -4,7 +4,8 @@ use std::{ops::Range, path::Path};
 
 use bytes::Bytes;
 use redb::{
-    Database, Durability, ReadOnlyTable, ReadableDatabase, StorageBackend, TableDefinition,
+    Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, StorageBackend,
+    TableDefinition,
 };
 
 use super::{Change, Engine, EngineError, Result, Snapshot, Visitor};

@@ -134,7 +134,7 @@ pub(crate) struct Unit {
     /// The epoch since which the server must have owned the slot.
     pub owned_since: Option<u64>,
     /// The other nodes that must get the commands' images.
-    pub peers: SmallVec<[Handle; 2]>,
+    pub peers: SmallVec<Handle, 2>,
     /// The keys whose versions each write must raise if it runs outside a transaction.
     pub versioned: Vec<Bytes>,
     /// Whether the commands are a client's transaction.
@@ -145,7 +145,7 @@ pub(crate) struct Unit {
     pub reloads: u64,
     /// The keys that count as load.
     pub keys: usize,
-    pub commands: SmallVec<[Command; 1]>,
+    pub commands: SmallVec<Command, 1>,
     pub outcome: Outcome,
 }
 

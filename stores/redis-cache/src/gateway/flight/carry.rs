@@ -27,7 +27,7 @@ pub(crate) const CARRIED_MIB: usize = 128;
 #[derive(Debug)]
 pub(super) struct Carry {
     from: Handle,
-    to: SmallVec<[Handle; 2]>,
+    to: SmallVec<Handle, 2>,
     /// How many of them have the current key.
     delivered: usize,
     /// Never empty. The last key is the current one.

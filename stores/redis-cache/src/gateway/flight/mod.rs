@@ -50,7 +50,7 @@ pub(crate) struct Flight {
     /// The snapshot that numbered the slot.
     grouped_at: (Generation, Epoch),
     /// The positions of its commands, in the client's order.
-    pub ops: SmallVec<[usize; 2]>,
+    pub ops: SmallVec<usize, 2>,
     is_atomic: bool,
     /// The state of a write to a shared slot.
     shared: Option<Box<Shared>>,
@@ -92,7 +92,7 @@ impl Flight {
             }
             Some((slot, at))
         };
-        let mut sorted: SmallVec<[_; 16]> = positions.filter_map(slot_of).collect();
+        let mut sorted: SmallVec<_, 16> = positions.filter_map(slot_of).collect();
         sorted.sort_unstable();
         flights.extend(sorted.chunk_by(|a, b| a.0 == b.0).map(|run| Self {
             slot: run[0].0,

@@ -57,7 +57,7 @@ struct Attempt {
     lookup: Arc<Lookup>,
     owner: Handle,
     /// The other servers that are up, and have yet to accept the images.
-    peers: SmallVec<[Handle; 2]>,
+    peers: SmallVec<Handle, 2>,
     is_exact: bool,
     /// How many keys the owner has merged ahead of the commands, because one call held no more.
     merged: usize,
@@ -294,7 +294,7 @@ impl Shared {
         unit.versioned.clone_from(&self.keys);
         let merge = peeked.map(|images| self.unmerged(flight).merge(images));
         let begin = (!self.replayable.is_empty()).then(|| steps.begin());
-        unit.commands.insert_many(0, merge.into_iter().chain(begin));
+        unit.commands.splice(..0, merge.into_iter().chain(begin));
         unit.commands
             .push(steps.stamp(!attempt.peers.is_empty(), &self.replayable));
         unit

@@ -188,8 +188,7 @@ impl Session {
     /// Returns the memory that the request takes besides its own bytes.
     async fn dispatch(&mut self, request: Request) -> usize {
         self.shared.context.metrics.commands.inc();
-        let mut name =
-            SmallVec::<[u8; 32]>::from_slice(&request.args[0][..request.args[0].len().min(64)]);
+        let mut name = SmallVec::<u8, 32>::from(&request.args[0][..request.args[0].len().min(64)]);
         name.make_ascii_lowercase();
         if !self.is_authenticated && !matches!(&name[..], b"auth" | b"hello" | b"quit" | b"reset") {
             self.refuse(Failure::refused("NOAUTH Authentication required."));

@@ -62,7 +62,7 @@ fn goals<'a>(
     for (&slot, planned) in planned {
         let current = ring.slots.list(slot);
         if has_same_members(planned, current) {
-            let to = List::from_slice(current);
+            let to = List::from(current);
             goals.extend(
                 away.contains(&planned[0])
                     .then_some(SlotChange { slot, to }),

@@ -36,7 +36,7 @@ fn kept_owners(ring: &RingState, transition: &TransitionState, heir: Handle) -> 
     for (&slot, planned) in &transition.target {
         let current = ring.slots.list(slot);
         if planned[0] == heir && has_same_members(planned, current) && !is_pinned(slot) {
-            let to = List::from_slice(current);
+            let to = List::from(current);
             goals.push(SlotChange { slot, to });
         }
     }

@@ -50,7 +50,7 @@ pub const FORGERIES: &[Forgery] = &[
                 assigned(world)?;
             }
             let change = pick_of(target, pick)?;
-            change.to = List::from_slice(ring.slots.list(change.slot));
+            change.to = List::from(ring.slots.list(change.slot));
             Some(())
         })
     }),

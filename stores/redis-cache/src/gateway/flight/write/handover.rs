@@ -35,7 +35,7 @@ pub(super) struct Origin {
     /// The number of written keys, including those that every peer has accepted since.
     pub key_count: usize,
     /// The peers that have accepted the images of all keys.
-    pub holders: SmallVec<[Handle; 2]>,
+    pub holders: SmallVec<Handle, 2>,
 }
 
 impl Origin {
