@@ -405,7 +405,7 @@ async fn plaintext_requests_are_bounded_in_size_and_time() {
         (broken_chunk.into_bytes(), 400, "BadField"),
         // Each of these ends only if the server closes the connection.
         (Vec::new(), 0, ""),
-        (b"PRI * HTTP/2".to_vec(), 0, ""),
+        (b"PRI * HTTP".to_vec(), 0, ""),
         (
             format!("POST {CREATE} HTTP/1.1\r\nhost: local").into_bytes(),
             0,

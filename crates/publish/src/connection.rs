@@ -1,6 +1,6 @@
 //! Serves one connection. Unlike with tonic's server, a handler can move the connection to another runtime.
 
-use std::{convert::Infallible, future::pending, pin::pin, time::Duration};
+use std::{convert::Infallible, pin::pin, time::Duration};
 
 use annulus_daemon::listener::MAX_PENDING_RESETS;
 use annulus_proto::convert::grpc_timeout;
@@ -32,8 +32,6 @@ pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECTION_WINDOW: u32 = 8 << 20;
 /// The same limit as hyper's default for HTTP/2.
 const MAX_HTTP1_HEADER_BYTES: usize = 16 << 10;
-/// The length of the text with which an HTTP/2 client opens a connection.
-const HTTP2_PREFACE_BYTES: usize = 24;
 
 /// An extension of every request, with which its handler can choose the connection's runtime.
 #[derive(Clone, Debug)]
@@ -132,9 +130,7 @@ pub(crate) fn spawn<IO>(
         silence: silence.clone(),
     };
     let http1 = services.http.as_ref().filter(|_| !is_http2);
-    let header_timeout = http1.map(|http| http.header_timeout);
-    let builder = services.builder(header_timeout);
-    let mute = stays_mute(silence.clone(), header_timeout);
+    let builder = services.builder(http1.map(|http| http.header_timeout));
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(info.clone());
         request.extensions_mut().insert(runtime.clone());
@@ -150,7 +146,6 @@ pub(crate) fn spawn<IO>(
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
-            () = mute => Err("the peer sent no request in time".into()),
         };
         if let Err(error) = result {
             tracing::debug!(%error, "connection failed");
@@ -168,18 +163,6 @@ pub(crate) fn spawn<IO>(
             }
         }
     });
-}
-
-/// Completes if the peer has sent too little to show its protocol within `timeout`. hyper's own timers start only
-/// once it knows the protocol.
-async fn stays_mute(silence: Silence, timeout: Option<Duration>) {
-    if let Some(timeout) = timeout {
-        tokio::time::sleep(timeout).await;
-        if silence.received() < HTTP2_PREFACE_BYTES {
-            return;
-        }
-    }
-    pending().await
 }
 
 /// Runs one gRPC call until its response begins or its deadline passes.

@@ -16,45 +16,25 @@ use tokio::{
 
 /// An extension of every request: when its connection last showed that the peer runs, or has closed it.
 #[derive(Clone, Debug)]
-pub(crate) struct Silence(Arc<Mutex<Activity>>);
-
-#[derive(Debug)]
-struct Activity {
-    last: Instant,
-    bytes: usize,
-}
+pub(crate) struct Silence(Arc<Mutex<Instant>>);
 
 impl Default for Silence {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(Activity {
-            last: Instant::now(),
-            bytes: 0,
-        })))
+        Self(Arc::new(Mutex::new(Instant::now())))
     }
 }
 
 impl Silence {
-    fn activity(&self) -> MutexGuard<'_, Activity> {
+    fn last(&self) -> MutexGuard<'_, Instant> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn reset(&self) {
-        self.record(0);
-    }
-
-    fn record(&self, bytes: usize) {
-        let mut activity = self.activity();
-        activity.last = Instant::now();
-        activity.bytes = activity.bytes.saturating_add(bytes);
-    }
-
-    /// How many bytes the peer has sent.
-    pub(crate) fn received(&self) -> usize {
-        self.activity().bytes
+        *self.last() = Instant::now();
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
-        self.activity().last.elapsed()
+        self.last().elapsed()
     }
 }
 
@@ -70,10 +50,9 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Measured<IO> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
         let result = ready!(Pin::new(&mut self.io).poll_read(context, buffer));
         if !matches!(&result, Err(error) if error.kind() == io::ErrorKind::TimedOut) {
-            self.silence.record(buffer.filled().len() - before);
+            self.silence.reset();
         }
         Poll::Ready(result)
     }
