@@ -82,6 +82,7 @@ impl Driver {
 
     /// Reports the owner of a slot. Returns whether the servers accept that.
     fn report(&mut self, slot: u32, node: String, expected_term: u64) -> Result<bool> {
+        let expected_generation = self.read(|ring| ring.generation.0)?;
         self.call(
             &format!("promote {node}"),
             async move |admin, request_id| {
@@ -95,7 +96,7 @@ impl Driver {
                     }],
                     from: String::new(),
                     expected_term,
-                    expected_generation: 0,
+                    expected_generation,
                 };
                 match admin.client.set_owner(request).await {
                     Err(AdminError::Refused { .. }) => Ok(false),
