@@ -111,6 +111,7 @@ class PostgresCase(ControlCase):
         self.database = next(_databases)
         self.shards: dict[str, Shard] = {}
         self._tokens = itertools.count(1)
+        self.generation = 1
         self._cursors: dict[tuple[int, ...], str] = {}
 
     def add_shard(
@@ -231,7 +232,7 @@ class PostgresCase(ControlCase):
             "task": name,
             "origin": "transition",
             "move": 1,
-            "token": {"generation": 1, "counter": counter},
+            "token": {"generation": self.generation, "counter": counter},
             "cluster": "0123456789abcdef" * 2,
             "ring": RING,
             "epoch": counter,

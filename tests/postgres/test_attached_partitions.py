@@ -146,7 +146,6 @@ class AttachedPartitions(PostgresCase):
         with self.slow_reload(self.source):
             self.task("activate", None, self.source, [1, 2, 3], origin="recovery")
         self.task("activate", None, self.target, [0], origin="recovery")
-        self.source.sql("UPDATE annulus.slots SET contested = false")
         self.refuse_deletion(self.source, self.target)
 
     def test_a_copy_without_a_record_keeps_reloaded_rows_and_reports_the_rest(

@@ -148,6 +148,7 @@ class TaskSafetyTest(SlotMoveCase):
         self,
     ) -> None:
         for _ in range(2):
+            self.generation += 1
             self.task("activate", None, self.source, [1], origin="recovery")
             self.task("activate", None, self.target, [0], origin="recovery")
             self.assertIn("may have writes to slot 0", self.step("delete", 1))

@@ -129,7 +129,13 @@ impl PostgresMover {
                 true => &[SERVING, ABSENT],
                 false => &[SERVING],
             };
-            statements.push(update(&unlisted(open), "contested = true"));
+            let mut contested = unlisted(open);
+            // Servers that activated a slot in this generation know of its writes, as when `mover check` resets.
+            contested.retain(|slot| {
+                let activation = records.get(*slot).and_then(|record| record.activation);
+                activation.is_none_or(|token| token.generation < task.token.generation)
+            });
+            statements.push(update(&contested, "contested = true"));
             statements.push(update(&task.slots, "contested = false"));
         }
         let closing = unlisted(&[if records.is_named { SERVING } else { ABSENT }]);
