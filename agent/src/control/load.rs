@@ -37,10 +37,11 @@ pub(crate) async fn sample(shared: Arc<Shared>) {
         let is_member = shared.guard.view().own.is_some();
         let samples_sizes = is_member && shared.directive.borrow().samples_sizes;
         let measure = move || {
-            let counted = (!is_member).then(|| store.foreign_keys().ok());
+            let foreign_keys = match is_member {
+                true => Some(0),
+                false => store.foreign_keys().ok(),
+            };
             let usage = store.usage();
-            let foreign_keys =
-                counted.unwrap_or(Some(usage.map_or(0, |usage| usage.unserved_keys)));
             let sizes = samples_sizes.then(|| store.sample_sizes()).flatten();
             (usage, store.held(), foreign_keys, sizes)
         };
@@ -84,6 +85,7 @@ pub(crate) async fn sample(shared: Arc<Shared>) {
                 hot_ranges,
                 foreign_keys: foreign_keys.unwrap_or(0),
                 foreign_keys_unknown: foreign_keys.is_none(),
+                unserved_keys: usage.map_or(0, |usage| usage.unserved_keys),
                 memory_room_bytes,
                 doubling_empties_store: !shared.store.inner().follows_doubling(),
                 ..v1::Load::default()

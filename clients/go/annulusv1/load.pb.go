@@ -44,8 +44,10 @@ type Load struct {
 	MemoryRoomBytes *uint64 `protobuf:"varint,15,opt,name=memory_room_bytes,json=memoryRoomBytes,proto3,oneof" json:"memory_room_bytes,omitempty"`
 	// A doubling of the slots deletes the entries of the node's cache store.
 	DoublingEmptiesStore bool `protobuf:"varint,20,opt,name=doubling_empties_store,json=doublingEmptiesStore,proto3" json:"doubling_empties_store,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// For a member: keys in slots that it does not hold. Its store deletes them if it receives those slots.
+	UnservedKeys  uint64 `protobuf:"varint,9,opt,name=unserved_keys,json=unservedKeys,proto3" json:"unserved_keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Load) Reset() {
@@ -146,6 +148,13 @@ func (x *Load) GetDoublingEmptiesStore() bool {
 		return x.DoublingEmptiesStore
 	}
 	return false
+}
+
+func (x *Load) GetUnservedKeys() uint64 {
+	if x != nil {
+		return x.UnservedKeys
+	}
+	return 0
 }
 
 type HotRange struct {
@@ -518,7 +527,7 @@ var File_annulus_v1_load_proto protoreflect.FileDescriptor
 const file_annulus_v1_load_proto_rawDesc = "" +
 	"\n" +
 	"\x15annulus/v1/load.proto\x12\n" +
-	"annulus.v1\"\x87\x04\n" +
+	"annulus.v1\"\xac\x04\n" +
 	"\x04Load\x12\x17\n" +
 	"\x04keys\x18\x01 \x01(\x04H\x00R\x04keys\x88\x01\x01\x12\x19\n" +
 	"\x05bytes\x18\x02 \x01(\x04H\x01R\x05bytes\x88\x01\x01\x123\n" +
@@ -532,7 +541,8 @@ const file_annulus_v1_load_proto_rawDesc = "" +
 	"\fforeign_keys\x18\a \x01(\x04R\vforeignKeys\x120\n" +
 	"\x14foreign_keys_unknown\x18\b \x01(\bR\x12foreignKeysUnknown\x12/\n" +
 	"\x11memory_room_bytes\x18\x0f \x01(\x04H\x05R\x0fmemoryRoomBytes\x88\x01\x01\x124\n" +
-	"\x16doubling_empties_store\x18\x14 \x01(\bR\x14doublingEmptiesStoreB\a\n" +
+	"\x16doubling_empties_store\x18\x14 \x01(\bR\x14doublingEmptiesStore\x12#\n" +
+	"\runserved_keys\x18\t \x01(\x04R\funservedKeysB\a\n" +
 	"\x05_keysB\b\n" +
 	"\x06_bytesB\x16\n" +
 	"\x14_requests_per_secondB\r\n" +

@@ -415,7 +415,8 @@ impl ControlStream {
 
     /// Records the node's load.
     pub(crate) fn set_load(&self, load: Load) {
-        self.with_reports(|reports| reports.set_foreign_keys(&self.node, load.foreign_keys));
+        let keys = load.foreign_keys.max(load.unserved_keys);
+        self.with_reports(|reports| reports.set_foreign_keys(&self.node, keys));
         if let Some(keys) = load.keys {
             self.with_reports(|reports| reports.set_stored_keys(&self.node, keys));
         }

@@ -141,6 +141,24 @@ async fn several_initial_members_need_consent_unless_they_are_known_to_hold_no_k
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_count_from_before_the_bootstrap_holds_back_no_change() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    cluster.init().await;
+    create_cache(&cluster).await;
+    let mut admin = cluster.admin(1);
+    let _a = start(&cluster, "a", load(5, 5)).await;
+    let founded = within("bootstrap", admin.found_ring(found(&["a"]))).await;
+    founded.unwrap();
+    let request = v1::SetWeightRequest {
+        ring: "r".to_owned(),
+        node: "a".to_owned(),
+        weight: 200,
+        ..Default::default()
+    };
+    within("weight", admin.set_weight(request)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_hash_for_a_cache_needs_consent() {
     let cluster = Cluster::start(1, |_| {}).await;
     cluster.init().await;

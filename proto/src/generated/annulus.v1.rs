@@ -2689,6 +2689,9 @@ pub struct Load {
     /// A doubling of the slots deletes the entries of the node's cache store.
     #[prost(bool, tag = "20")]
     pub doubling_empties_store: bool,
+    /// For a member: keys in slots that it does not hold. Its store deletes them if it receives those slots.
+    #[prost(uint64, tag = "9")]
+    pub unserved_keys: u64,
 }
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct HotRange {

@@ -70,7 +70,8 @@ pub(super) async fn check(
     }
 }
 
-/// Fails if `command` can give slots to a member that reports foreign keys.
+/// Fails if `command` can give slots to a member that reports unserved keys. Its count of foreign keys is from before it
+/// became a member, and may include keys that it now serves.
 async fn check_members(
     admin: &Admin,
     call: &Call,
@@ -110,7 +111,7 @@ async fn check_members(
     };
     let found: Vec<(&NodeId, u64)> = members
         .iter()
-        .filter_map(|(node, _)| Some((node, status.node_load.get(node.as_str())?.foreign_keys)))
+        .filter_map(|(node, _)| Some((node, status.node_load.get(node.as_str())?.unserved_keys)))
         .filter(|(_, keys)| *keys > 0)
         .collect();
     if found.is_empty() {

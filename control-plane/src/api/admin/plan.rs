@@ -153,7 +153,8 @@ pub(super) async fn get(
         });
     if let Some(facts) = &mut facts {
         for (node, load) in admin.context.streams.loads(&name, 0) {
-            facts.add_usage(&node, load.keys, load.bytes, load.foreign_keys);
+            let deleted = load.foreign_keys.max(load.unserved_keys);
+            facts.add_usage(&node, load.keys, load.bytes, deleted);
         }
     }
     let commit = RingCommand::CommitPlan { plan: id };
