@@ -140,6 +140,15 @@ for i = 1, count do
   if suspect and shared == '1' then return {UNREADY, fenced} end
 end
 
+-- Whether a writer should wait for the agent to reach its epoch. A dead agent delays writes for only 2 s.
+local function awaits_agent()
+  local time = redis.call('TIME')
+  local now = time[1] * 1000000 + time[2]
+  local since = string.match(redis.call('HGET', fence, 'awaited') or '', '^' .. head[3] .. ' (%d+)$')
+  if since then return math.abs(now - since) < 2000000 end
+  return not failed(redis.pcall('HSET', fence, 'awaited', string.format('%s %.0f', head[3], now)))
+end
+
 local reply = {OK, fenced}
 
 if op == 'get' then
@@ -164,6 +173,8 @@ if op == 'set' or op == 'del' or conditional then
   local last_epoch, last_version = string.match(last, '(%d+) (%d+)')
   -- An earlier write may have reached a replica that this client does not know.
   if epoch < tonumber(last_epoch) then return {STALE, tonumber(last_epoch)} end
+  -- The write would get a negative version, and no refill would bring its key back to the other servers.
+  if order == 'first' and epoch > fenced and not head[9] and awaits_agent() then return {UNREADY, fenced} end
 
   if conditional then
     local held = value_of(key)

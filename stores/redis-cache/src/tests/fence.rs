@@ -9,7 +9,12 @@ use annulus_ring::{
 };
 
 use super::node::{A, B, Node, Ring, copying};
-use crate::{RedisStore, fence::Fence, problems::Problems, request::Rejected};
+use crate::{
+    RedisStore,
+    fence::Fence,
+    problems::Problems,
+    request::{Rejected, Write},
+};
 
 #[test]
 fn the_python_and_node_clients_ship_the_same_lua_script_as_the_rust_client() {
@@ -79,6 +84,27 @@ fn a_sole_owner_keeps_its_entries_if_its_agent_restarts_or_redis_loses_the_slot_
     assert_eq!(a.get(&ring, "k"), "unready");
     a.store.check().unwrap();
     assert_eq!(a.get(&ring, "k"), "v");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_moving_slots_owner_holds_off_a_helper_that_is_ahead_of_its_agent() {
+    let (from, to, ring) = copying();
+    let next = ring.step(Step::Joint);
+    let write = Write::Set {
+        value: b"v",
+        ttl_ms: 0,
+    };
+    let early = from.send_once(&next, "k", write, "first");
+    assert!(matches!(early, Err(Rejected::Unready)));
+    // If the agent stays behind, writes go on, and only invalidate the other copy.
+    let unordered = from.write(&next, "k", "v", "first").unwrap();
+    assert!(unordered.starts_with('-'), "{unordered}");
+
+    from.adopt(&next);
+    let written = from.send_once(&next, "k", write, "first").unwrap();
+    to.write(&next, "k", "v", &written.version).unwrap();
+    assert_eq!(to.get(&next, "k"), "v");
 }
 
 #[test]

@@ -212,7 +212,29 @@ impl Node {
         Ok(self.send(ring, key, write, order)?.version)
     }
 
+    /// Skips the time for which an owner waits for its agent.
     pub(super) fn send(
+        &self,
+        ring: &Ring,
+        key: &str,
+        write: Write<'_>,
+        order: &str,
+    ) -> Result<Written, Rejected> {
+        match self.send_once(ring, key, write, order) {
+            Err(Rejected::Unready) if order == "first" => {
+                let expire = "local since = redis.call('HGET', KEYS[1], 'awaited')
+                    if since then redis.pcall('HSET', KEYS[1], 'awaited', string.match(since, '%d+ ') .. 0) end";
+                let mut command = redis::cmd("EVAL");
+                command.arg((expire, 1, "annulus:fence"));
+                let expired = self.server.with("expire", |link| command.exec(link));
+                expired.map_err(|_| Rejected::Unready)?;
+                self.send_once(ring, key, write, order)
+            }
+            result => result,
+        }
+    }
+
+    pub(super) fn send_once(
         &self,
         ring: &Ring,
         key: &str,
