@@ -286,6 +286,8 @@ async fn a_ring_without_a_warm_up_moves_slots_only_after_a_confirmation() {
 #[ignore = "long(services): needs python3"]
 async fn a_removal_copies_from_the_live_replicas_on_a_ring_without_a_warm_up() {
     let (cluster, [n1, mut n2]) = bootstrap_with_replicas(2, "--slot-bits 4 --soak 0s").await;
+    let turn_off = format!("ring set {RING} --warm-up off");
+    let _ = run(&cluster, &turn_off).await.done();
     let _ = run(&cluster, &format!("ring liveness {RING} --down-after 3s"))
         .await
         .done();
