@@ -351,20 +351,26 @@ async fn a_call_that_still_waits_for_a_connection_at_its_deadline_was_not_applie
 
 #[tokio::test(start_paused = true)]
 async fn a_response_that_breaks_off_has_an_unknown_outcome() {
-    let (near, far) = duplex(1 << 16);
-    let call = tokio::spawn(channel_over(vec![near]).oneshot(routed("Call", "k")));
-    let mut node = h2::server::handshake(far).await.unwrap();
-    let (_request, mut respond) = node.accept().await.unwrap().unwrap();
-    let _body = respond.send_response(Response::new(()), false).unwrap();
-    // The node sends its headers, and then freezes.
-    assert!(
-        timeout(Duration::from_millis(1), node.accept())
-            .await
-            .is_err()
-    );
-    let response = call.await.unwrap().unwrap();
-    let status = response.into_body().collect().await.unwrap_err();
-    assert_eq!(status.code(), Code::Unknown, "{status}");
+    for resets in [false, true] {
+        let (near, far) = duplex(1 << 16);
+        let call = tokio::spawn(channel_over(vec![near]).oneshot(routed("Call", "k")));
+        let mut node = h2::server::handshake(far).await.unwrap();
+        let (_request, mut respond) = node.accept().await.unwrap().unwrap();
+        let mut body = respond.send_response(Response::new(()), false).unwrap();
+        let mut flush = async || {
+            let accepted = timeout(Duration::from_millis(1), node.accept()).await;
+            assert!(accepted.is_err());
+        };
+        // The node sends its headers, and then freezes or refuses the stream.
+        flush().await;
+        let response = call.await.unwrap().unwrap();
+        if resets {
+            body.send_reset(h2::Reason::REFUSED_STREAM);
+            flush().await;
+        }
+        let status = response.into_body().collect().await.unwrap_err();
+        assert_eq!(status.code(), Code::Unknown, "{status}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
