@@ -140,6 +140,11 @@ for i = 1, count do
   if suspect and shared == '1' then return {UNREADY, fenced} end
 end
 
+-- For a write that goes to other servers too. The agent may not know yet that the slot is shared.
+local function is_moving(slot)
+  return redis.call('HGET', copy, slot) or string.match(redis.call('HGET', fence, slot), '%d+ (%d)') == '0'
+end
+
 -- Whether a writer should wait for the agent to reach its epoch. A dead agent delays writes for only 2 s.
 local function awaits_agent()
   local time = redis.call('TIME')
@@ -174,7 +179,8 @@ if op == 'set' or op == 'del' or conditional then
   -- An earlier write may have reached a replica that this client does not know.
   if epoch < tonumber(last_epoch) then return {STALE, tonumber(last_epoch)} end
   -- The write would get a negative version, and no refill would bring its key back to the other servers.
-  if order == 'first' and epoch > fenced and not head[9] and awaits_agent() then return {UNREADY, fenced} end
+  local is_ahead = order == 'first' and epoch > fenced and not head[9]
+  if is_ahead and is_moving(slot) and awaits_agent() then return {UNREADY, fenced} end
 
   if conditional then
     local held = value_of(key)
