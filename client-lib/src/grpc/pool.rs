@@ -162,7 +162,7 @@ impl Pool {
     }
 }
 
-/// The status of a response that broke off. tonic reports a missed ping as `UNAVAILABLE`, which would claim that
+/// The status of a response that broke off. tonic reports some resets as `UNAVAILABLE`, which would claim that
 /// the call was not applied.
 fn interrupted(status: Status) -> Status {
     match status.code() {
