@@ -112,6 +112,9 @@ class Sandbox:
     def _copy_libraries(self, program: str | Path) -> None:
         for library in re.findall(r"/\S+", run("ldd", program)):
             shutil.copy(library, self.path(library))
+            # The sandbox lacks the host's list of library directories.
+            if not library.startswith(("/lib", "/usr/lib")):
+                shutil.copy(library, self.path(f"/usr/lib/{Path(library).name}"))
 
     def renew_address(self) -> None:
         """Gives later commands a new IP address, as a recreated container has."""
