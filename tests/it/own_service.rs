@@ -262,7 +262,8 @@ async fn a_restored_node_serves_no_old_rows_of_slots_that_left_and_returned_even
 async fn a_node_that_hangs_is_an_outage() {
     let rig = Rig::start("--slot-bits 4").await;
     rig.nodes["n1"].process.pause();
-    reports(&rig, "no mover can connect to n1").await;
+    // The port also stops accepting connections in the end, but only the audit notices the hang at once.
+    reports(&rig, "no answer to the audit; it owns").await;
     rig.nodes["n1"].process.resume();
     until(STARTUP_TIMEOUT, "the end of the outage", || async {
         let ran = rig.cluster.annulus(&["check"]).await;
