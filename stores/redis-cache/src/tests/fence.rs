@@ -8,7 +8,7 @@ use annulus_ring::{
     Step,
 };
 
-use super::node::{A, B, Node, Ring, copying};
+use super::node::{A, B, Node, Ring, copying, copying_between};
 use crate::{
     RedisStore,
     fence::Fence,
@@ -89,7 +89,9 @@ fn a_sole_owner_keeps_its_entries_if_its_agent_restarts_or_redis_loses_the_slot_
 #[test]
 #[ignore = "needs redis-server"]
 fn a_moving_slots_owner_holds_off_a_helper_that_is_ahead_of_its_agent() {
-    let (from, to, ring) = copying();
+    let from = Node::start(A);
+    from.adopt(&Ring::new(&[A]));
+    let (from, to, ring) = copying_between(from, Node::start(B));
     let next = ring.step(Step::Joint);
     let write = Write::Set {
         value: b"v",
