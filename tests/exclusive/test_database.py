@@ -115,7 +115,7 @@ class DatabaseTest(unittest.TestCase):
 
     def freeze_until_removed(self, node: Node) -> None:
         self.ring.run(f"ring liveness {RING} --down-after 2s")
-        self.ring.run(f"ring auto-remove {RING} --after 1s")
+        self.ring.run(f"ring auto-remove {RING} --after 1s --accept")
         slot = self.stall(node)
         node.service.process.send_signal(signal.SIGSTOP)
         wait_until("the removal", lambda: node.name not in self.ring.owners())

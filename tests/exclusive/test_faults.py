@@ -159,7 +159,7 @@ class FaultTest(unittest.TestCase):
     def start_with_reassignment(self) -> None:
         self.start()
         self.ring.run(f"ring liveness {RING} --down-after 2s")
-        self.ring.run(f"ring auto-remove {RING} --after 1s")
+        self.ring.run(f"ring auto-remove {RING} --after 1s --accept")
 
     def test_frozen_service_cannot_acknowledge_after_reassignment(self) -> None:
         self.start_with_reassignment()

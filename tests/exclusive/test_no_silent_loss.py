@@ -67,5 +67,5 @@ class NoSilentLossTest(unittest.TestCase):
     @pytest.mark.long
     def test_turning_on_automatic_removal_names_the_loss(self) -> None:
         ring = Ring(self.processes, 1, f"--slot-bits {SLOT_BITS}")
-        done = ring.run(f"ring auto-remove {RING} --after 5s")
+        done = ring.run(f"ring auto-remove {RING} --after 5s --accept")
         self.assertIn("lose their state", " ".join(done["notes"]))

@@ -68,7 +68,7 @@ class WorkerTest(unittest.TestCase):
         asyncio.run(query("ALTER TABLE missing RENAME TO results"))
 
         ring.run(f"ring liveness {RING} --down-after 2s")
-        ring.run(f"ring auto-remove {RING} --after 1s")
+        ring.run(f"ring auto-remove {RING} --after 1s --accept")
         frozen.service.process.send_signal(signal.SIGSTOP)
         wait_until("the removal", lambda: "n1" not in ring.owners())
         ring.run(f"ring auto-remove {RING} --off")

@@ -123,7 +123,7 @@ class Tenants:
         """Kills a server "from" or "to" which slots move. Returns the outage in s."""
         fleet = self.fleet
         fleet.run(f"ring set {RING} --soak 1h")
-        fleet.run(f"ring auto-remove {RING} --after 5s")
+        fleet.run(f"ring auto-remove {RING} --after 5s --accept")
         owners = {tag: self.owner(tag) for tag in self._tags}
         self.turn_on()
         status = self.run_until("a round", lambda now: now["rounds"])

@@ -28,7 +28,7 @@ class FaultTest(unittest.TestCase):
     def test_a_clean_stop_of_an_agent_delays_the_removal_of_its_server(self) -> None:
         with running_fleet(slot_bits=6) as fleet:
             fleet.bootstrap(fleet.add(REDIS, 3), dict.fromkeys(KEYS, "kept"))
-            fleet.run(f"ring auto-remove {RING} --after 1s")
+            fleet.run(f"ring auto-remove {RING} --after 1s --accept")
             fleet.agents["n1"].terminate()
             self.assertEqual(fleet.agents["n1"].wait(TIMEOUT), 0)
             self.assertIn("auto_remove_delayed", fleet.check())
@@ -73,7 +73,7 @@ class FaultTest(unittest.TestCase):
                         caller.call(Request("get_many", KEYS)).values, left
                     )
 
-                fleet.run(f"ring auto-remove {RING} --after 5s")
+                fleet.run(f"ring auto-remove {RING} --after 5s --accept")
                 wait_until(
                     "writes to work",
                     lambda: all(c.call(write).applied for c in callers),

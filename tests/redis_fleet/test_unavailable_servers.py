@@ -81,7 +81,7 @@ class OccupiedServerTest(GatewayCase):
         wait_until("n1 to work", lambda: "node_problem" not in findings(fleet))
 
         fleet.run(f"ring liveness {RING} --down-after 3s")
-        fleet.run(f"ring auto-remove {RING} --after 1s")
+        fleet.run(f"ring auto-remove {RING} --after 1s --accept")
         fleet.agents["n2"].kill()
         wait_until(
             "the live server to be spared",
@@ -114,7 +114,7 @@ class OccupiedServerTest(GatewayCase):
             fleet.agents["n1"].kill()
             fleet.agents["n1"].wait()
             fleet.start_agent("n1")
-            fleet.run(f"ring auto-remove {RING} --after 1s")
+            fleet.run(f"ring auto-remove {RING} --after 1s --accept")
             wait_until("n1 to be down", lambda: "node_down" in findings(fleet))
             wait_until("its report", lambda: "store_loading" in findings(fleet))
             admin.call("CONFIG", "SET", "requirepass", "")
@@ -127,7 +127,7 @@ class OccupiedServerTest(GatewayCase):
         client, key = self.connect(self.gateway()), self.key_on("n1")
         self.assertEqual(client.call("SET", key, "v"), "OK")
         fleet.run(f"ring liveness {RING} --down-after 3s")
-        fleet.run(f"ring auto-remove {RING} --after 1s")
+        fleet.run(f"ring auto-remove {RING} --after 1s --accept")
         fleet.agents["n1"].kill()
         fleet.agents["n1"].wait()
         fleet.servers["n1"].save()

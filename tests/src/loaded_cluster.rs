@@ -203,6 +203,7 @@ impl LoadedCluster {
                 self.ring,
                 "--after",
                 &after,
+                "--accept",
                 "--timeout",
                 "2s",
             ];

@@ -316,6 +316,10 @@ impl<C: CacheStore> RangeStore for C {
         CacheStore::outlives_agent(self)
     }
 
+    fn guards_own_copies(&self) -> bool {
+        CacheStore::guards_own_copies(self)
+    }
+
     fn supports_exclusive(&self) -> bool {
         CacheStore::supports_exclusive(self)
     }

@@ -111,6 +111,11 @@ pub trait CacheStore: Send + Sync + 'static {
         false
     }
 
+    /// See [`RangeStore::guards_own_copies`](crate::RangeStore::guards_own_copies).
+    fn guards_own_copies(&self) -> bool {
+        false
+    }
+
     /// See [`RangeStore::supports_exclusive`](crate::RangeStore::supports_exclusive).
     fn supports_exclusive(&self) -> bool {
         false

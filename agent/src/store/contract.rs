@@ -441,6 +441,12 @@ pub trait RangeStore: Send + Sync + 'static {
         false
     }
 
+    /// Whether a cache holds a switch by itself while it lacks state, by reporting a problem in [`Self::health`].
+    /// Otherwise the leader aborts a planned move whose copy does not end within the warm-up. Must not block.
+    fn guards_own_copies(&self) -> bool {
+        false
+    }
+
     /// The store's condition. The agent reads it for every heartbeat and report, so a problem found
     /// during a store call reaches the leader no later than that call's result. Must not block.
     ///

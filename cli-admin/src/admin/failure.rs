@@ -145,6 +145,7 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
             "to keep a Redis cache's entries, import them into a new ring, as `annulus redis import --help` \
              describes; to delete them, retry with --accept"
         }
+        "RemovalLosesState" => "to remove dead nodes automatically anyway, retry with --accept",
         "EmptiesServers" => "if a node is absent, start it and repeat the command; to give up the entries, add --accept",
         "EmptiesStore" => "to keep them, the store must set CacheStore::FOLLOWS_DOUBLING; to delete them, retry with --accept",
         "EndpointTaken" => "restart the node with a different --advertise",

@@ -188,7 +188,7 @@ async fn reconcile(
                 auto_remove: difference.times.auto_remove,
                 ..Times::default()
             };
-            set_times(admin, name, &times).await?;
+            set_times(admin, name, &times, args.accept).await?;
             let is_set = |line: &&Line| line.action == Action::Set && line.name == "auto_remove";
             lines.extend(difference.lines.iter().filter(is_set).cloned());
             notes.push(loss);
@@ -244,7 +244,7 @@ async fn reconcile(
             Ok(difference.changes.clone())
         })
         .await?;
-    set_times(admin, name, &difference.times).await?;
+    set_times(admin, name, &difference.times, args.accept).await?;
     set_self_service(admin, name, difference.self_service).await?;
     lines.extend(difference.lines);
     notes.extend(hints::notes(&accepted, name));
@@ -616,7 +616,7 @@ async fn set_self_service(admin: &AdminClient, name: &RingName, allowed: Option<
     Ok(())
 }
 
-async fn set_times(admin: &AdminClient, name: &RingName, times: &Times) -> Result {
+async fn set_times(admin: &AdminClient, name: &RingName, times: &Times, accept: bool) -> Result {
     if times.soak.or(times.grace).is_some() {
         let request = v1::SetRetentionRequest {
             request_id: admin.request_id(),
@@ -640,6 +640,7 @@ async fn set_times(admin: &AdminClient, name: &RingName, times: &Times) -> Resul
             request_id: admin.request_id(),
             ring: name.to_string(),
             after_ms: limit.0,
+            accept,
             ..Default::default()
         };
         admin.set_auto_remove(request).await?;

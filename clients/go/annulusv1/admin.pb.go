@@ -487,7 +487,7 @@ type CreateRingRequest struct {
 	Accept bool `protobuf:"varint,11,opt,name=accept,proto3" json:"accept,omitempty"`
 	// "durable" or "cache"; empty = durable. A cache's soak and grace periods are 0 by default.
 	Kind string `protobuf:"bytes,30,opt,name=kind,proto3" json:"kind,omitempty"`
-	// Cache rings: absent = incoming replicas start empty.
+	// Cache rings: absent = 24 hours. With a limit of 0, incoming replicas start empty.
 	WarmUp *WarmUp `protobuf:"bytes,31,opt,name=warm_up,json=warmUp,proto3" json:"warm_up,omitempty"`
 	// Cache rings: nodes keep serving without the control plane. Absent = true.
 	ServeWhenIsolated *bool `protobuf:"varint,32,opt,name=serve_when_isolated,json=serveWhenIsolated,proto3,oneof" json:"serve_when_isolated,omitempty"`
@@ -750,7 +750,7 @@ type SetWarmUpRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	RequestId []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	Ring      string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
-	// Absent = incoming replicas start empty.
+	// Absent = none. A planned move then needs `accept`.
 	WarmUp *WarmUp `protobuf:"bytes,3,opt,name=warm_up,json=warmUp,proto3" json:"warm_up,omitempty"`
 	// States that `warm_up` is absent on purpose. Required then in JSON.
 	Off           bool `protobuf:"varint,4,opt,name=off,proto3" json:"off,omitempty"`
@@ -2607,7 +2607,9 @@ type AutoRemoveRequest struct {
 	// How long a member may be down before it is removed. Absent = never remove it.
 	AfterMs *uint64 `protobuf:"varint,3,opt,name=after_ms,json=afterMs,proto3,oneof" json:"after_ms,omitempty"`
 	// States that `after_ms` is absent on purpose. Required then in JSON.
-	Never         bool `protobuf:"varint,4,opt,name=never,proto3" json:"never,omitempty"`
+	Never bool `protobuf:"varint,4,opt,name=never,proto3" json:"never,omitempty"`
+	// Accepts that a removal loses the state of a bootstrapped cache or exclusive ring with one replica.
+	Accept        bool `protobuf:"varint,5,opt,name=accept,proto3" json:"accept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2666,6 +2668,13 @@ func (x *AutoRemoveRequest) GetAfterMs() uint64 {
 func (x *AutoRemoveRequest) GetNever() bool {
 	if x != nil {
 		return x.Never
+	}
+	return false
+}
+
+func (x *AutoRemoveRequest) GetAccept() bool {
+	if x != nil {
+		return x.Accept
 	}
 	return false
 }
@@ -3254,7 +3263,7 @@ type RingStatus struct {
 	Pins []*PinStatus `protobuf:"bytes,28,rep,name=pins,proto3" json:"pins,omitempty"`
 	// "durable" or "cache".
 	Kind string `protobuf:"bytes,60,opt,name=kind,proto3" json:"kind,omitempty"`
-	// Cache rings: absent = incoming replicas start empty.
+	// Cache rings: absent = none.
 	WarmUp *WarmUp `protobuf:"bytes,61,opt,name=warm_up,json=warmUp,proto3" json:"warm_up,omitempty"`
 	// Cache rings: nodes keep serving without the control plane.
 	ServeWhenIsolated bool `protobuf:"varint,62,opt,name=serve_when_isolated,json=serveWhenIsolated,proto3" json:"serve_when_isolated,omitempty"`
@@ -6014,13 +6023,14 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\rSettleRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
-	"\x04ring\x18\x02 \x01(\tR\x04ring\"\x89\x01\n" +
+	"\x04ring\x18\x02 \x01(\tR\x04ring\"\xa1\x01\n" +
 	"\x11AutoRemoveRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x1e\n" +
 	"\bafter_ms\x18\x03 \x01(\x04H\x00R\aafterMs\x88\x01\x01\x12\x14\n" +
-	"\x05never\x18\x04 \x01(\bR\x05neverB\v\n" +
+	"\x05never\x18\x04 \x01(\bR\x05never\x12\x16\n" +
+	"\x06accept\x18\x05 \x01(\bR\x06acceptB\v\n" +
 	"\t_after_ms\"d\n" +
 	"\x15SetSelfServiceRequest\x12\x1d\n" +
 	"\n" +

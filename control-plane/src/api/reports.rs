@@ -108,6 +108,7 @@ pub(super) fn report(
         stalled_ms: message.stalled_ms,
         stopping_ms: message.stopping_ms,
         store_outlives_agent: message.store_outlives_agent,
+        needs_copies: message.needs_copies,
         catching_up: message.catching_up,
         service: service(message.service.unwrap_or_default())?,
         can_repartition: message.can_repartition,

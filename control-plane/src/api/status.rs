@@ -214,6 +214,12 @@ pub(crate) enum ApiError {
     /// A new hash would delete every entry of a cache.
     #[error("a new hash deletes every entry of the cache {ring}")]
     EmptiesCache { ring: RingName },
+    /// An automatic removal would lose the state of a ring with one replica.
+    #[error(
+        "each slot of ring {ring} has one replica, so the slots of a removed node lose their state, even if the node \
+         was only unreachable"
+    )]
+    RemovalLosesState { ring: RingName },
     /// A doubling of the slots would delete the entries of a member's cache store.
     #[error("the store of {node} cannot keep its entries when the slots double")]
     EmptiesStore { node: NodeId },
@@ -318,6 +324,7 @@ impl ApiError {
             | Self::NotEnoughMemory(_)
             | Self::KeysAtRisk { .. }
             | Self::EmptiesCache { .. }
+            | Self::RemovalLosesState { .. }
             | Self::EmptiesStore { .. }
             | Self::EmptiesServers { .. }
             | Self::ForeignKeys(_)
@@ -388,6 +395,7 @@ impl ApiError {
             Self::NotEnoughMemory(_) => "NotEnoughMemory",
             Self::KeysAtRisk { .. } => "KeysAtRisk",
             Self::EmptiesCache { .. } => "EmptiesCache",
+            Self::RemovalLosesState { .. } => "RemovalLosesState",
             Self::EmptiesStore { .. } => "EmptiesStore",
             Self::EmptiesServers { .. } => "EmptiesServers",
             Self::ForeignKeys(_) => "ForeignKeys",

@@ -181,6 +181,36 @@ async fn a_new_hash_for_a_cache_needs_consent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn turning_on_automatic_removal_of_only_replicas_needs_consent() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    cluster.init().await;
+    create_cache(&cluster).await;
+    let mut admin = cluster.admin(1);
+    let remove = |after_ms, accept| v1::AutoRemoveRequest {
+        request_id: fresh_id(),
+        ring: "r".to_owned(),
+        after_ms,
+        accept,
+        ..Default::default()
+    };
+    // Before the bootstrap, there is nothing to lose.
+    for after_ms in [Some(5_000), None] {
+        let set = admin.set_auto_remove(remove(after_ms, false));
+        within("auto-remove", set).await.unwrap();
+    }
+    let _a = start(&cluster, "a", load(5, 0)).await;
+    let founded = within("bootstrap", admin.found_ring(found(&["a"]))).await;
+    founded.unwrap();
+    let set = admin.set_auto_remove(remove(Some(5_000), false));
+    let refused = within("auto-remove", set).await.unwrap_err();
+    assert_eq!(cause(&refused).0, "RemovalLosesState");
+    for (after_ms, accept) in [(5_000, true), (9_000, false)] {
+        let set = admin.set_auto_remove(remove(Some(after_ms), accept));
+        within("auto-remove", set).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_doubling_that_empties_a_store_needs_consent() {
     let cluster = Cluster::start(1, |_| {}).await;
     cluster.init().await;

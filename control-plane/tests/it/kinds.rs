@@ -70,8 +70,7 @@ fn creation(ring: &str, mode: Mode, rf: u8, operation: Operation) -> v1::CreateR
             external: mode == Mode::External,
         }
     );
-    // A cache with one replica needs a warm-up to be balanced.
-    if operation == Operation::WarmUp || mode == Mode::Cache {
+    if operation == Operation::WarmUp {
         create.warm_up = Some(v1::WarmUp {
             limit_ms: 60_000,
             hit_ratio_permille: 0,
@@ -188,7 +187,8 @@ async fn attempt(
             let remove = request!(
                 ring,
                 AutoRemoveRequest {
-                    after_ms: Some(3_600_000)
+                    after_ms: Some(3_600_000),
+                    accept: true
                 }
             );
             admin.set_auto_remove(remove).await

@@ -1,7 +1,7 @@
 //! Cache rings in front of existing services.
 
 use annulus_proto::{snapshot, v1};
-use annulus_test_doubles::servers::{Agent, Cluster, create, found, hello, join, within};
+use annulus_test_doubles::servers::{Agent, Cluster, create, found, fresh_id, hello, join, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn service_addresses_are_validated_and_published_and_a_join_without_warm_up_warns() {
@@ -14,6 +14,18 @@ async fn service_addresses_are_validated_and_published_and_a_join_without_warm_u
         ..create("r")
     };
     within("create", admin.create_ring(request)).await.unwrap();
+    let get = v1::GetRingRequest {
+        ring: "r".to_owned(),
+        ..Default::default()
+    };
+    let ring = within("get", admin.get_ring(get)).await.unwrap();
+    assert_eq!(ring.get_ref().warm_up.unwrap().limit_ms, 86_400_000);
+    let off = v1::SetWarmUpRequest {
+        request_id: fresh_id(),
+        ring: "r".to_owned(),
+        ..Default::default()
+    };
+    within("off", admin.set_warm_up(off)).await.unwrap();
     let start = |node, service: &str| {
         Agent::start(
             &cluster,

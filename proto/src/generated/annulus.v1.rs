@@ -3323,7 +3323,7 @@ pub struct CreateRingRequest {
     /// "durable" or "cache"; empty = durable. A cache's soak and grace periods are 0 by default.
     #[prost(string, tag = "30")]
     pub kind: ::prost::alloc::string::String,
-    /// Cache rings: absent = incoming replicas start empty.
+    /// Cache rings: absent = 24 hours. With a limit of 0, incoming replicas start empty.
     #[prost(message, optional, tag = "31")]
     pub warm_up: ::core::option::Option<WarmUp>,
     /// Cache rings: nodes keep serving without the control plane. Absent = true.
@@ -3372,7 +3372,7 @@ pub struct SetWarmUpRequest {
     pub request_id: ::prost::bytes::Bytes,
     #[prost(string, tag = "2")]
     pub ring: ::prost::alloc::string::String,
-    /// Absent = incoming replicas start empty.
+    /// Absent = none. A planned move then needs `accept`.
     #[prost(message, optional, tag = "3")]
     pub warm_up: ::core::option::Option<WarmUp>,
     /// States that `warm_up` is absent on purpose. Required then in JSON.
@@ -3790,6 +3790,9 @@ pub struct AutoRemoveRequest {
     /// States that `after_ms` is absent on purpose. Required then in JSON.
     #[prost(bool, tag = "4")]
     pub never: bool,
+    /// Accepts that a removal loses the state of a bootstrapped cache or exclusive ring with one replica.
+    #[prost(bool, tag = "5")]
+    pub accept: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetSelfServiceRequest {
@@ -3951,7 +3954,7 @@ pub struct RingStatus {
     /// "durable" or "cache".
     #[prost(string, tag = "60")]
     pub kind: ::prost::alloc::string::String,
-    /// Cache rings: absent = incoming replicas start empty.
+    /// Cache rings: absent = none.
     #[prost(message, optional, tag = "61")]
     pub warm_up: ::core::option::Option<WarmUp>,
     /// Cache rings: nodes keep serving without the control plane.
@@ -10965,6 +10968,9 @@ pub struct Report {
     /// The store goes on serving its clients while this process is stopped.
     #[prost(bool, tag = "92")]
     pub store_outlives_agent: bool,
+    /// Cache rings: the leader must abort a planned move to this node that would leave entries behind.
+    #[prost(bool, tag = "93")]
+    pub needs_copies: bool,
     /// The disk is too full for the store to take writes. The node still serves reads.
     #[prost(bool, tag = "80")]
     pub full: bool,

@@ -70,6 +70,10 @@ impl CacheStore for Shared {
         false
     }
 
+    fn guards_own_copies(&self) -> bool {
+        true
+    }
+
     fn health(&self) -> Health {
         if let Some(error) = self.check_error.borrow().clone() {
             return Health::Down(error);

@@ -409,7 +409,7 @@ async fn rejoin_after_removal(by_hand: bool) {
     let (cluster, _nodes) = bootstrap("--warm-up 0s --slot-bits 4 --soak 0s").await;
     let mut n3 = Node::start(&cluster, "n3", "--hooks /annulus --join --drain-on-exit");
     wait_until_active(&cluster, "n3").await;
-    let auto_remove = format!("ring auto-remove {RING} --after 1s");
+    let auto_remove = format!("ring auto-remove {RING} --after 1s --accept");
     let _ = run(&cluster, &auto_remove).await.done();
     let proxy = Proxy::start(&cluster).await;
     let keys = (0..200).map(|index| format!("user:{index}"));

@@ -88,6 +88,7 @@ fn play(world: &mut World<'_>, random: &mut fastrand::Rng) -> Result<(), String>
         let request = v1::AutoRemoveRequest {
             ring,
             after_ms: Some(REMOVE_AFTER_MS),
+            accept: true,
             ..v1::AutoRemoveRequest::default()
         };
         admin.set_auto_remove(request).await.map(drop)

@@ -25,8 +25,10 @@ pub struct Layouts {
     pub replicates: bool,
     /// Whether the ring is a cache, whatever its layout.
     pub caches: bool,
-    /// Whether that cache has a warm-up.
+    /// Whether that cache's warm-up has a limit above 0.
     pub warms_up: bool,
+    /// Whether it has no warm-up at all, so that the leader aborts its planned moves.
+    pub warm_up_is_off: bool,
     /// Its rf and w, if it has several replicas.
     pub cache_quorum: Option<(u32, u32)>,
 }

@@ -291,8 +291,8 @@ impl Operator {
             r: quorum,
             soak_ms: Some(200),
             grace_ms: Some(400),
-            warm_up: layouts.warms_up.then_some(v1::WarmUp {
-                limit_ms: 2_000,
+            warm_up: layouts.is_cache().then_some(v1::WarmUp {
+                limit_ms: if layouts.warms_up { 2_000 } else { 0 },
                 hit_ratio_permille: 0,
             }),
             ..v1::CreateRingRequest::default()
@@ -300,6 +300,16 @@ impl Operator {
         while let Err(error) = self.admin.client.create_ring(create.clone()).await {
             self.say(&format!("no ring yet: {error}"));
             tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        if layouts.warm_up_is_off {
+            let off = v1::SetWarmUpRequest {
+                request_id: self.admin.client.request_id(),
+                ring: ring.clone(),
+                ..Default::default()
+            };
+            while self.admin.client.set_warm_up(off.clone()).await.is_err() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
         }
         let found = v1::FoundRingRequest {
             request_id: self.admin.client.request_id(),

@@ -176,6 +176,7 @@ impl ControlStream {
             service: progress.summary.service.take(),
             stopping_ms: restart.away_ms,
             store_outlives_agent: self.shared.store.inner().outlives_agent(),
+            needs_copies: !self.shared.store.inner().guards_own_copies(),
             catching_up: restart.catching_up,
             untrusted_slots: untrusted.iter().map(|slot| slot.0).collect(),
             failing_peers: self.failing.iter().map(ToString::to_string).collect(),

@@ -15,10 +15,7 @@ use annulus_ring::{
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{
-    commands::{
-        plan::projection::Projection,
-        ring::{create::CACHE_WARM_UP_MS, redis},
-    },
+    commands::{plan::projection::Projection, ring::redis},
     exit::{Failure, Result},
     input::config::as_flag,
     input::{
@@ -260,7 +257,8 @@ impl RingFile {
             file.auto_remove
                 .get_or_insert(Limit(Some(redis::AUTO_REMOVE_MS)));
         } else if file.mode() == RingMode::Cache {
-            file.warm_up.get_or_insert(Limit(Some(CACHE_WARM_UP_MS)));
+            file.warm_up
+                .get_or_insert(Limit(Some(annulus_membership::DEFAULT_WARM_UP_MS)));
         }
         file
     }

@@ -84,12 +84,12 @@ fn advice(ring: &RingView, code: Code, one: &ConditionView) -> Advice {
     }
 }
 
-/// Notes that a cache's next change will drop the entries that it moves.
+/// Notes that a cache's next change cannot copy the entries that it moves.
 fn missing_warm_up(check: &mut Check, ring: &RingView) {
     let limit_ms = ring.warm_up.as_ref().map_or(0, |one| one.limit_ms.0);
     if ring.mode().capabilities().may_drop_entries && limit_ms == 0 {
-        let message = "the cache has no warm-up, so slots that move start empty";
-        let remedy = "to copy their entries, run `annulus ring set RING --warm-up 10m`";
+        let message = "the cache has no warm-up, so a move cannot copy its entries";
+        let remedy = "to copy them, run `annulus ring set RING --warm-up 10m`";
         check.add(
             Status::Notice,
             "no_warm_up",

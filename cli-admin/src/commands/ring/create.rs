@@ -22,10 +22,6 @@ use crate::{
 /// not know the mode refuses them instead of creating a plain cache ring.
 pub const EXCLUSIVE_WINDOW_MS: u64 = 10_000;
 
-/// The time limit of a cache's warm-up, unless it is for Redis or exclusive. The warm-up ends with its copy, and the
-/// entries that it has not copied by then are dropped, so the limit is far above what a copy takes.
-pub const CACHE_WARM_UP_MS: u64 = 86_400_000;
-
 const INITIALIZATION_WAIT: Duration = Duration::from_secs(2);
 
 /// `annulus ring create`.
@@ -149,7 +145,8 @@ pub fn create_request(args: &CreateArgs) -> v1::CreateRingRequest {
     let default_window = args.exclusive.then_some(EXCLUSIVE_WINDOW_MS);
     let default_warm_up = match args.redis {
         true => Some(redis::WARM_UP_MS),
-        false => (args.kind == Kind::Cache && !args.exclusive).then_some(CACHE_WARM_UP_MS),
+        false => (args.kind == Kind::Cache && !args.exclusive)
+            .then_some(annulus_membership::DEFAULT_WARM_UP_MS),
     };
     let warm_up_ms = args.warm_up.map(millis).or(default_warm_up);
     v1::CreateRingRequest {

@@ -53,7 +53,7 @@ pub async fn finish_creation(admin: &AdminClient, name: &RingName) -> Result<Opt
     }
     if ring.founded {
         return Ok(Some(format!(
-            "automatic removal stays off; `annulus ring auto-remove {name} --after 5s` turns it on"
+            "automatic removal stays off; `annulus ring auto-remove {name} --after 5s --accept` turns it on"
         )));
     }
     enable_auto_remove(admin, name).await?;

@@ -93,6 +93,9 @@ pub struct AutoRemoveArgs {
     /// Disable automatic removal (the default)
     #[arg(long, conflicts_with = "after")]
     pub off: bool,
+    /// Accept that a removal loses the state of a cache or exclusive ring with one replica
+    #[arg(long, conflicts_with = "off")]
+    pub accept: bool,
 }
 
 pub(super) async fn auto_remove(
@@ -104,6 +107,7 @@ pub(super) async fn auto_remove(
         request_id: admin.request_id(),
         ring: args.ring.to_string(),
         after_ms: args.after.map(millis),
+        accept: args.accept,
         ..Default::default()
     };
     let mut set = admin.set_auto_remove(request).await?;

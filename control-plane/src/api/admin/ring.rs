@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use annulus_membership::{Feature, Mode};
 use annulus_membership::{
-    MAX_MEMBERS, Rejection, RingCommand, RingConfig, WarmUp, bootstrap_command,
+    DEFAULT_WARM_UP_MS, MAX_MEMBERS, Rejection, RingCommand, RingConfig, WarmUp, bootstrap_command,
     external::ExternalCommand, founders,
 };
+use annulus_membership::{Feature, Mode};
 use annulus_proto::{
     convert::{self, EpochRef},
     v1::{self, planned_change::Change as Planned},
@@ -218,10 +218,33 @@ pub(super) fn set_liveness(request: &v1::SetLivenessRequest) -> Decoded {
     })
 }
 
-pub(super) fn set_auto_remove(request: &v1::AutoRemoveRequest) -> Decoded {
+pub(super) async fn set_auto_remove(
+    admin: &Admin,
+    call: &Call,
+    request: v1::AutoRemoveRequest,
+) -> Result<v1::MutationResponse, ApiError> {
     let after_ms = request.after_ms;
     check_exclusive(("after_ms", after_ms.is_some()), ("never", request.never))?;
-    Ok(RingCommand::AutoRemove { after_ms })
+    let command = RingCommand::AutoRemove { after_ms };
+    let (request_id, name) = admin
+        .screen(call, &request.request_id, &request.ring, &command, false)
+        .await?;
+    if after_ms.is_some() && !request.accept {
+        // A follower may not have applied the bootstrap yet.
+        call.linearize(&admin.context).await?;
+        let loses_state = admin.context.read_state(|state| {
+            state.rings.get(&name).is_some_and(|ring| {
+                ring.founded
+                    && ring.auto_remove_ms.is_none()
+                    && ring.config.mode().kind() == RingKind::Cache
+                    && ring.config.replication.rf == 1
+            })
+        });
+        if loses_state && super::space::is_new_and_valid(admin, request_id, &name, &command) {
+            return Err(ApiError::RemovalLosesState { ring: name });
+        }
+    }
+    admin.propose(call, request_id, name, command).await
 }
 
 pub(super) fn discard_retained(request: &v1::DiscardRetainedRequest) -> Decoded {
@@ -501,6 +524,9 @@ fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
         Mode::Cache => RingConfig {
             soak_ms: 0,
             grace_ms: 0,
+            warm_up: WarmUp::Time {
+                time_ms: DEFAULT_WARM_UP_MS,
+            },
             ..RingConfig::default()
         },
     };

@@ -119,6 +119,7 @@ service! {
         transfer_leadership(TransferLeadershipRequest) -> ServerChangeResponse = servers::transfer_leadership;
         found_ring(FoundRingRequest) -> MutationResponse = ring::bootstrap;
         convert_ring(ConvertRequest) -> MutationResponse = ring::convert;
+        set_auto_remove(AutoRemoveRequest) -> MutationResponse = ring::set_auto_remove;
         set_balance(SetBalanceRequest) -> MutationResponse = balance::set;
         adopt_ring(AdoptRingRequest) -> MutationResponse = recovery::adopt;
         abort_change(AbortChangeRequest) -> MutationResponse = change::abort;
@@ -145,7 +146,6 @@ service! {
         pause_ring(BrakeRequest) = ring::pause;
         hold_ring(BrakeRequest) = ring::hold;
         set_liveness(SetLivenessRequest) = ring::set_liveness;
-        set_auto_remove(AutoRemoveRequest) = ring::set_auto_remove;
         set_self_service(SetSelfServiceRequest) = self_service::set;
         discard_retained(DiscardRetainedRequest) = ring::discard_retained;
         delete_ring(DeleteRingRequest) = ring::delete;

@@ -15,6 +15,9 @@ pub const MAX_FAILOVER: usize = 1_024;
 pub const MIN_AUTO_REMOVE_MS: u64 = 10 * 60 * 1000;
 /// The same on a cache or exclusive ring, where the member's slots may be unavailable until then.
 pub const MIN_REASSIGN_MS: u64 = 1_000;
+/// A cache's warm-up unless its creator sets one, in ms. The warm-up ends with its copy, so the limit is far above
+/// what a copy takes.
+pub const DEFAULT_WARM_UP_MS: u64 = 24 * 60 * 60 * 1000;
 /// The most ring time that one tick may add, in ms.
 pub const MAX_TICK_MS: u64 = 10_000;
 /// The allowed k for a ring of 2^k slots. One log entry can bootstrap 2^18 slots at rf 7, but not 2^19.

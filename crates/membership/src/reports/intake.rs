@@ -73,6 +73,7 @@ impl Reports {
         known.service = report.service;
         known.stopping_ms = known.stopping_ms.or(report.stopping_ms);
         known.store_outlives_agent = report.store_outlives_agent;
+        known.needs_copies = report.needs_copies;
         if report.adopted < self.converted {
             // The slot numbers may be obsolete. Every report repeats all else, but not the replicas' progress.
             known.is_incomplete |= !report.slots.is_empty();

@@ -97,6 +97,8 @@ pub struct NodeReport {
     pub stopping_ms: Option<u64>,
     /// Whether its store goes on serving clients while its process is stopped.
     pub store_outlives_agent: bool,
+    /// On a cache: whether the leader must abort a planned move to it that would leave entries behind.
+    pub needs_copies: bool,
     /// The number of replicas that have not fetched their owner's tail since its process started.
     pub catching_up: u32,
     /// The leader's decision that the process may report itself ready. It lasts as long as the stream.
@@ -271,6 +273,8 @@ pub struct Report {
     pub stopping_ms: Option<u64>,
     /// See [`NodeReport::store_outlives_agent`].
     pub store_outlives_agent: bool,
+    /// See [`NodeReport::needs_copies`].
+    pub needs_copies: bool,
     /// See [`NodeReport::service`].
     pub service: ServiceReport,
     /// See [`NodeReport::catching_up`].
@@ -368,6 +372,7 @@ impl NodeReport {
             stalled_since_ms: self.stalled_since_ms,
             stopping_ms: self.stopping_ms,
             store_outlives_agent: self.store_outlives_agent,
+            needs_copies: self.needs_copies,
             failing: std::mem::take(&mut self.failing),
             ..Self::default()
         };

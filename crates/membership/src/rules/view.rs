@@ -199,10 +199,7 @@ impl RingState {
     pub fn cold_start_warning(&self) -> Option<String> {
         let is_cold =
             self.founded && !self.capabilities().seals_handovers && self.config.warm_up.is_none();
-        is_cold.then(|| {
-            "this ring has no warm-up, so the slots that move start empty and their keys miss"
-                .to_owned()
-        })
+        is_cold.then(|| "this ring has no warm-up, so a move cannot copy its entries".to_owned())
     }
 
     /// Warnings for operators about balance, zone spread and replication, one sentence each.

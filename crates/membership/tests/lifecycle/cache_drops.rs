@@ -148,7 +148,7 @@ fn an_entry_that_lacks_memory_or_is_too_large_aborts_a_change_unless_that_is_acc
 }
 
 #[test]
-fn a_server_that_outlasts_the_warm_up_aborts_its_join_unless_the_limit_is_zero() {
+fn a_node_that_outlasts_the_warm_up_aborts_its_join_unless_the_limit_is_zero() {
     for time_ms in [5_000, 0] {
         let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);
         let join = slow_join(&mut world);
@@ -156,7 +156,7 @@ fn a_server_that_outlasts_the_warm_up_aborts_its_join_unless_the_limit_is_zero()
         world
             .ring_command(RingCommand::SetWarmUp { warm_up })
             .unwrap();
-        world.nodes.get_mut(&id("x")).unwrap().outlives_agent = true;
+        world.nodes.get_mut(&id("x")).unwrap().needs_copies = true;
         world.nodes_act();
         if time_ms == 0 {
             assert!(outcome(&mut world, join).unwrap().unfinished > 0);
@@ -171,13 +171,16 @@ fn a_server_that_outlasts_the_warm_up_aborts_its_join_unless_the_limit_is_zero()
 }
 
 #[test]
-fn a_ring_without_a_warm_up_aborts_a_join_if_its_servers_hold_keys() {
-    for (keys, phase) in [(1, ChangePhase::Aborted), (0, ChangePhase::Done)] {
+fn a_ring_without_a_warm_up_aborts_a_join_unless_that_is_accepted() {
+    for (accepts, phase) in [(false, ChangePhase::Aborted), (true, ChangePhase::Done)] {
         let mut world = cache(FeatureLevel::NEWEST, WarmUp::None, 0);
-        world.nodes.get_mut(&id("a")).unwrap().outlives_agent = true;
-        world.reports.set_stored_keys(&id("a"), keys);
-        world.nodes_act();
-        let join = world.join("x").unwrap();
+        let (join, [(mut command, _), ..]) = (world.ring_state().next_change, requests(&mut world));
+        world.nodes.get_mut(&id("x")).unwrap().needs_copies = true;
+        world.reports.set_stored_keys(&id("a"), 0);
+        if accepts {
+            command = RingCommand::AcceptUnreadable(command.into());
+        }
+        world.ring_command(command).unwrap();
         world.run_to_rest();
         assert_eq!(world.ring_state().changes[&join].phase, phase);
     }

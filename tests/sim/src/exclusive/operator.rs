@@ -117,6 +117,7 @@ async fn bootstrap(admin: &Admin, servers: Vec<(u64, Endpoint)>, mode: Mode, sha
             request_id: client.request_id(),
             ring,
             after_ms: Some(1_000),
+            accept: true,
             ..Default::default()
         };
         while let Err(error) = client.set_auto_remove(request.clone()).await {

@@ -121,6 +121,7 @@ pub fn run(seed: u64, scenario: Scenario, record: Record) -> Run {
     };
     let layouts = Layouts {
         warms_up,
+        warm_up_is_off: !warms_up && !matches!(scenario, Scenario::MissedAndMoved),
         cache_quorum: Some(quorum),
         ..Layouts::default()
     };

@@ -259,7 +259,7 @@ requests! {
     SetLivenessRequest in ring { suspect_ms, down_ms }
     SetRetentionRequest in ring { soak_ms, grace_ms }
     SetWarmUpRequest in ring { warm_up or "off" }
-    AutoRemoveRequest in ring { after_ms or "never" }
+    AutoRemoveRequest in ring { after_ms or "never", accept }
     DiscardRetainedRequest in ring { node }
     PinRequest in ring { node, owner, slots, accept }
     UnpinRequest in ring { node, slots or "all", accept }

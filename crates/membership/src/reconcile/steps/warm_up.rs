@@ -105,8 +105,8 @@ fn drop_cause(
     }
 }
 
-/// A Redis server, or a store like it, that is about to get slots without their entries, because the warm-up has run
-/// out or the ring has none. A hit ratio and a limit of 0 ask for that.
+/// A node that is about to get slots without their entries, because the warm-up has run out or the ring has none.
+/// A hit ratio and a limit of 0 ask for that.
 fn overdue(
     state: &State,
     ring: &RingState,
@@ -114,16 +114,15 @@ fn overdue(
     reports: &Reports,
 ) -> Option<NodeId> {
     let warm_up = ring.config.warm_up;
-    let server =
-        |node: &NodeId| current(ring, reports, node).filter(|report| report.store_outlives_agent);
+    let guarded = |node: &NodeId| current(ring, reports, node).filter(|report| report.needs_copies);
     if warm_up.is_none() && transition.step < Step::Switched {
-        let name = |handle| Some(&ring.by_handle(handle)?.node_id);
-        return transition.target.keys().find_map(|slot| {
-            let sets = ring.sets(*slot);
-            let (source, gainer) = (name(*sets.old.first()?)?, name(sets.gainers().next()?)?);
-            let has_keys = server(source).is_some() && *reports.stored_keys.get(source)? > 0;
-            has_keys.then(|| gainer.clone())
-        });
+        // A source's count of keys is seconds old, so even one that reports none may have some.
+        let slots = transition.target.keys();
+        return slots
+            .flat_map(|slot| ring.sets(*slot).gainers())
+            .filter_map(|gainer| Some(&ring.by_handle(gainer)?.node_id))
+            .find(|node| guarded(node).is_some())
+            .cloned();
     }
     if transition.step != Step::Copying
         || ring.paused.is_some()
@@ -135,7 +134,7 @@ fn overdue(
     }
     let mut copies = evidence::barrier(ring, transition).copies.into_iter();
     copies.find_map(|(node, sources)| {
-        let report = server(&node)?;
+        let report = guarded(&node)?;
         let is_uncopied = |slot: &Slot| {
             let progress = report.slots.get(&(transition.session(), *slot));
             progress.is_none_or(|progress| progress.copied.is_none())

@@ -43,6 +43,7 @@ pub struct Node {
     pub hits: Option<u16>,
     pub warm_up_loss: Option<annulus_membership::reports::WarmUpLoss>,
     pub outlives_agent: bool,
+    pub needs_copies: bool,
     /// Set on a cache node that can be refilled.
     pub entries: Option<Entries>,
 }
@@ -77,6 +78,7 @@ impl Node {
             hits: None,
             warm_up_loss: None,
             outlives_agent: false,
+            needs_copies: false,
             entries: None,
         }
     }
@@ -272,6 +274,7 @@ impl Node {
             hits: self.hits.map(|hits| (self.last_session, hits)),
             warm_up_loss: self.warm_up_loss,
             store_outlives_agent: self.outlives_agent,
+            needs_copies: self.needs_copies,
             loss: self.entries.as_ref().map(Entries::loss),
             gaps: self
                 .entries

@@ -41,6 +41,7 @@ async fn a_dead_servers_keys_miss_and_take_writes_again_after_its_automatic_remo
     let request = v1::AutoRemoveRequest {
         ring: RING.to_owned(),
         after_ms: Some(1_000),
+        accept: true,
         ..v1::AutoRemoveRequest::default()
     };
     fleet.admin.set_auto_remove(request).await.unwrap();
