@@ -51,7 +51,8 @@ local function prepare(key, version, code, replay)
   end
   if code ~= LARGE then return 'N' end
   if is_full or (phase == '' and may_lack_keys()) then return 'S' end
-  if phase == '' and offered == 1 then note_gap(slot) end
+  -- The plus sign tells the agent that no write has been dropped yet.
+  if phase == '' and offered == 1 then note_gap('+' .. slot) end
   return 'N'
 end
 

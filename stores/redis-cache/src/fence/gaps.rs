@@ -21,7 +21,8 @@ use crate::{
 
 /// The fence's field for the marks.
 pub(super) const GAPS: &str = "gaps";
-/// The fence's field to which clients' scripts append ` SLOT ` when they drop a write.
+/// The fence's field to which clients' scripts append ` SLOT ` when they drop a write, or ` +SLOT ` to announce that
+/// they would like to drop a large key.
 pub(super) const DROPPED: &str = "dropped";
 /// The fence's field that lists, as ` SLOT `, the slots whose dropped writes the leader knows of. At rest, gateways drop
 /// large keys only there.
@@ -29,7 +30,7 @@ pub(super) const LACKING: &str = "lacking";
 /// A slot is listed once this many checks, at least this far apart, have reported it. Time alone would also pass while
 /// the agent is stalled.
 const REPORTS: (u8, Duration) = (6, Duration::from_millis(400));
-/// No check counts for this long after a refill. The leader ignores reports for less time, while it changes the owner.
+/// No check counts, and no announcement is reported, for this long after a refill, while the leader changes the owner.
 const AFTER_REFILL: Duration = Duration::from_secs(12);
 /// How long the ring must go without a refill before a node asks for another. A gap that keeps reopening would
 /// otherwise cause a refill for each restart check, and no check would pass.
@@ -68,6 +69,8 @@ pub(crate) struct Gaps {
     reported: BTreeMap<Slot, u8>,
     next_count: Option<Instant>,
     is_refilling: bool,
+    /// Until when announcements are discarded. The next costly write repeats them.
+    quiet_until: Option<Instant>,
     /// When the node last asked for a refill on demand, or saw one running soon after.
     requested: Option<Instant>,
 }
@@ -243,7 +246,10 @@ impl Gaps {
         dropped: &str,
     ) -> Result<(), ServerError> {
         self.count_report();
-        self.mark(Mark::Dropped, parse_dropped(dropped));
+        let is_quiet = self.quiet_until.is_some_and(|at| Instant::now() < at);
+        let items = dropped.split(' ');
+        let items = items.filter(|item| !(is_quiet && item.starts_with('+')));
+        self.mark(Mark::Dropped, items.flat_map(parse_dropped));
         if self.is_unsaved || !dropped.is_empty() {
             let save = cmd("EVAL")
                 .arg((include_str!("../../lua/gaps.lua"), 1, FENCE_KEY))
@@ -263,7 +269,8 @@ impl Gaps {
     pub(super) fn follow(&mut self, refill: &Refill) {
         // The last call during a refill can be long before its end, if the agent stalls.
         if std::mem::replace(&mut self.is_refilling, refill.is_running()) || refill.is_running() {
-            self.next_count = Some(Instant::now() + AFTER_REFILL);
+            self.quiet_until = Some(Instant::now() + AFTER_REFILL);
+            self.next_count = self.quiet_until;
         }
         if refill.is_running() && self.has_requested() {
             self.requested = Some(Instant::now());

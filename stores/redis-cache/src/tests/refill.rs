@@ -7,7 +7,10 @@ use annulus_ring::{
 };
 
 use super::node::{A, B, Node, Ring};
-use crate::{fence::Fence, request::Restored};
+use crate::{
+    fence::{FENCE_KEY, Fence},
+    request::Restored,
+};
 
 /// Node A, on a ring that refills its replicas.
 struct Replica {
@@ -180,6 +183,26 @@ fn late_writes_are_ordered_by_key_and_any_that_is_dropped_is_reported() {
             );
         }
     }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn after_a_refill_a_dropped_write_is_reported_but_an_announcement_is_not() {
+    let ring = Ring::new(&[B, A]);
+    let mut a = Replica::bootstrap(&ring);
+    let list = |a: &mut Replica, items: &str| {
+        let set = redis::cmd("HSET").arg((FENCE_KEY, "dropped", items)).take();
+        let server = &a.node.server;
+        server
+            .with("list", |connection| set.exec(connection))
+            .unwrap();
+        a.gaps().dropped
+    };
+    assert_eq!(list(&mut a, " +0 "), [0]);
+    let running = refill(&ring);
+    a.adopt(&running, 0);
+    a.adopt(&running.assign(&[B, A]), 0);
+    assert_eq!(list(&mut a, " +0  1 "), [1]);
 }
 
 #[test]
