@@ -32,8 +32,8 @@ pub(crate) fn dropped_key(node: &NodeId, cause: Option<Cause>) -> String {
              restarts or is marked down"
         ),
         Some(Cause::Lacking) => format!(
-            "{node} would take over slots without keys that it has evicted, or that a refill could not copy; \
-             `annulus check` shows which"
+            "{node} would take over slots without keys that it has evicted or dropped, or that a refill could not \
+             copy; `annulus check` shows which"
         ),
         Some(cause) => format!("{node} {cause}"),
     }

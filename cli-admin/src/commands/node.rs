@@ -106,7 +106,7 @@ pub enum NodeCommand {
         ring: RingName,
         /// Nodes to stop together [default: split all members into batches]
         nodes: Vec<NodeId>,
-        /// Cache rings: agree even if the restart loses keys that another replica has evicted
+        /// Cache rings: agree even if the restart loses keys that a replica has evicted or keeps dropping
         #[arg(long)]
         accept: bool,
     },

@@ -207,8 +207,8 @@ pub(crate) enum ApiError {
     NotEnoughMemory(String),
     /// A maintenance would give up keys that only its cache node has.
     #[error(
-        "{node} may have the only copy of keys in {slots} slot(s), which another replica has evicted or a refill \
-         could not copy"
+        "{node} may have the only copy of keys in {slots} slot(s), which another replica has evicted or keeps \
+         dropping, or a refill could not copy"
     )]
     KeysAtRisk { node: NodeId, slots: usize },
     /// A new hash would delete every entry of a cache.

@@ -3703,8 +3703,8 @@ pub mod ok_to_restart_response {
         /// replica has dropped writes or evicted keys.
         #[prost(bool, tag = "3")]
         pub uncopied: bool,
-        /// The other replica has evicted keys. No wait helps, so the node is not in `blocked` for this reason. Stop it only
-        /// if those keys may be lost.
+        /// The other replica has evicted keys, or drops writes again after each refill. No wait helps, so the node is not in
+        /// `blocked` for this reason. Stop it only if those keys may be lost.
         #[prost(bool, tag = "4")]
         pub evicted: bool,
     }

@@ -1,12 +1,12 @@
 //! `annulus node maintain`: start or end a member's maintenance, and wait for its handover.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use annulus_client::AdminClient;
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
 
-use super::MaintainArgs;
+use super::{MaintainArgs, restart::check_evictions};
 use crate::{
     admin::ring_view,
     commands::follow::Done,
@@ -16,6 +16,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a handover may make no progress before the command asks whether it ever will.
+const STALL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub async fn run(global: &Global, admin: &AdminClient, args: MaintainArgs) -> Result {
     let MaintainArgs { ring, node, .. } = &args;
@@ -75,6 +77,7 @@ async fn until_stoppable(
     node: &NodeId,
     accepts: bool,
 ) -> Result<u64> {
+    let (mut last_epoch, mut since) = (None, Instant::now());
     loop {
         let view = ring_view(admin, ring).await?;
         let Some(known) = view
@@ -95,6 +98,16 @@ async fn until_stoppable(
                 ),
                 format!("run `annulus ring resume {ring}`, and repeat this command"),
             ));
+        }
+        if last_epoch.replace(view.epoch) != Some(view.epoch) {
+            since = Instant::now();
+        }
+        if owned > 0 && !accepts && view.kind == "cache" && since.elapsed() >= STALL_INTERVAL {
+            let answer = admin
+                .ok_to_restart(ring, std::slice::from_ref(node))
+                .await?;
+            check_evictions(&answer)?;
+            since = Instant::now();
         }
         if owned == 0 {
             let answer = admin

@@ -46,7 +46,7 @@ struct KeysAtRisk {
     slots: u32,
     /// Whether a copy of the keys is due or has left them out, which blocks the node.
     uncopied: bool,
-    /// Whether that replica has evicted keys.
+    /// Whether that replica has evicted keys, or keeps dropping writes.
     evicted: bool,
 }
 
@@ -259,12 +259,12 @@ pub async fn run(
     evictions
 }
 
-/// Fails if a node that gives up its slots can lose keys that their other replicas have evicted.
-fn check_evictions(response: &OkToRestartResponse) -> Result {
+/// Fails if a node that gives up its slots can lose keys that their other replicas have evicted or keep dropping.
+pub(super) fn check_evictions(response: &OkToRestartResponse) -> Result {
     match response.keys_at_risk.iter().find(|keys| keys.evicted) {
         Some(keys) => Err(Failure::refused(
             format!(
-                "{} may have the only copy of keys that another replica has evicted",
+                "{} may have the only copy of keys that another replica has evicted or keeps dropping",
                 keys.node
             ),
             "waiting does not help; to give up those keys, retry with --accept",

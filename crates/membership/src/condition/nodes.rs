@@ -1,5 +1,7 @@
 //! Conditions of single members, and the outages that they cause.
 
+use std::collections::BTreeMap;
+
 use annulus_ring::{NodeId, Step};
 
 use super::{Condition, Detail, Observed, Since, detail::OtherCopies};
@@ -8,7 +10,7 @@ use crate::{
     reconcile::outages::{Outage, outages},
     reports::{
         Severity, current,
-        gaps::{Gap, RingGaps},
+        gaps::{Gap, RingGaps, keeps_dropping},
     },
     rules::removal,
 };
@@ -142,7 +144,17 @@ impl Observed<'_> {
 
     /// The serving replicas of a cache that lack some of their peers' keys.
     pub(super) fn gaps(self, found: &mut Vec<Condition>) {
+        let mut lacking = BTreeMap::<_, Vec<_>>::new();
         for ((member, gap), slots) in RingGaps::new(self.ring, self.reports).lacking() {
+            for slot in slots {
+                // Drops that outlast their refills stop planned changes, so they are no longer routine.
+                let lasts = keeps_dropping(self.ring, self.reports, slot, member);
+                let gap = if lasts { Gap::Uncopied } else { gap };
+                lacking.entry((member, gap)).or_default().push(slot);
+            }
+        }
+        for ((member, gap), mut slots) in lacking {
+            slots.sort_unstable();
             let detail = match gap {
                 Gap::Uncopied => Detail::ReplicaIncomplete,
                 Gap::Routine => Detail::ReplicaDroppedKeys,

@@ -72,7 +72,7 @@ pub enum Cause {
     Slow,
     /// It is unresponsive, or reports a problem.
     Unhealthy,
-    /// It would become the owner of a slot without keys that it has evicted, or that a refill could not copy.
+    /// It would become the owner of a slot without keys that it has evicted or dropped, or that a refill could not copy.
     Lacking,
 }
 

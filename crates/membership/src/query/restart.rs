@@ -159,13 +159,17 @@ fn add_keys_at_risk(
             continue;
         };
         let is_uncopied = gap == Gap::Uncopied;
+        let has_dropping_peer = |slot| {
+            let mut readers = gaps.readers(slot).into_iter();
+            readers.any(|peer| peer != member && gaps::keeps_dropping(ring, reports, slot, peer))
+        };
         answer.keys_at_risk.push(KeysAtRisk {
             node: node.clone(),
             slots: slots.len(),
             is_uncopied,
             is_evicted: slots
                 .iter()
-                .any(|slot| gaps.has_evicting_peer(member, *slot)),
+                .any(|slot| gaps.has_evicting_peer(member, *slot) || has_dropping_peer(*slot)),
         });
         if is_uncopied && answer.blocked.iter().all(|blocked| blocked.node != *node) {
             answer.blocked.push(Blocked {
@@ -189,7 +193,9 @@ pub fn slots_with_only_copies(ring: &RingState, reports: &Reports, node: &NodeId
     let is_at_risk = |slot: &Slot| {
         let lacks = |peer: &Handle| {
             let pair = gaps::of(ring, reports, *peer).zip(gaps::of(ring, reports, own));
-            *peer != own && pair.is_some_and(|(peer, own)| peer.lacks_for_good(own, *slot))
+            *peer != own
+                && (pair.is_some_and(|(peer, own)| peer.lacks_for_good(own, *slot))
+                    || gaps::keeps_dropping(ring, reports, *slot, *peer))
         };
         let readers = ring_gaps.readers(*slot);
         readers.contains(&own) && readers.iter().any(lacks)

@@ -83,7 +83,14 @@ impl Reports {
         self.promotes_incoming = state.rules().promotes_incoming;
         self.recovers_cache = crate::rules::cache::recovers_by_itself(state, ring);
         self.warm_up.see(ring, now_ms);
-        self.repairs.see(ring, now_ms);
+        self.aborts_for_drops = state.rules().aborts_for_drops;
+        let mut repairs = std::mem::take(&mut self.repairs);
+        repairs.see(
+            ring,
+            &crate::reports::gaps::RingGaps::new(ring, self),
+            now_ms,
+        );
+        self.repairs = repairs;
         self.foreign_keys.see(ring);
         self.stored_keys
             .retain(|node, _| ring.registered(node).is_some());

@@ -3,10 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_ring::{Handle, NodeId, Slot};
+use annulus_ring::{Handle, Member, NodeId, Slot};
 
 use super::{Reports, current};
-use crate::model::{RingState, Spans};
+use crate::{
+    health::Fault,
+    model::{RingState, Spans},
+};
+
+/// A refill scans its source, and an agent that is stopping has time for about this many keys.
+const MAX_KEYS_OF_STOPPING_AGENT: u64 = 100_000;
 
 /// The slots in which a node's keys differ from those of the other replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,7 +61,54 @@ pub(crate) fn of<'a>(ring: &RingState, reports: &'a Reports, member: Handle) -> 
     Some(&current(ring, reports, &member.node_id)?.gaps)
 }
 
-/// Whether the owner of `slot` must keep it, because a handover to `next` would lose keys without consent.
+/// Whether `next` has dropped a write to `slot` since its last copy began, and the owner can still supply the key.
+pub(crate) fn misses_writes(ring: &RingState, reports: &Reports, slot: Slot, next: Handle) -> bool {
+    of(ring, reports, next).is_some_and(|gaps| gaps.dropped.contains(&slot))
+        && matches!(&readers(ring, slot)[..], [owner, peers @ ..]
+            if ring.sets(slot).owner() == Some(*owner) && peers.contains(&next))
+}
+
+/// Whether `member` has dropped writes to `slot` again after each of the refills that the leader tries.
+pub(crate) fn keeps_dropping(
+    ring: &RingState,
+    reports: &Reports,
+    slot: Slot,
+    member: Handle,
+) -> bool {
+    reports.aborts_for_drops
+        && reports.repairs.has_given_up(member, slot)
+        && of(ring, reports, member).is_some_and(|gaps| gaps.dropped.contains(&slot))
+}
+
+/// Whether the agent of `member` would exit before a refill ends.
+pub(crate) fn lacks_time(ring: &RingState, reports: &Reports, member: &Member) -> bool {
+    let keys = reports.stored_keys.get(&member.node_id);
+    reports.health(ring, member).has(Fault::Stopping)
+        && keys.is_none_or(|keys| *keys > MAX_KEYS_OF_STOPPING_AGENT)
+}
+
+/// Whether the operator has not accepted that `owner` loses keys when it hands over.
+fn keeps_keys(ring: &RingState, owner: &Member) -> bool {
+    ring.maintenance
+        .get(&owner.node_id)
+        .is_none_or(|maintenance| maintenance.by_node || maintenance.keeps_keys)
+}
+
+/// Whether a planned handover of `slot` to `next` must not happen before a refill has brought its dropped writes.
+pub(crate) fn holds_handover(
+    ring: &RingState,
+    reports: &Reports,
+    slot: Slot,
+    next: Handle,
+) -> bool {
+    let owner = || ring.by_handle(ring.sets(slot).owner()?);
+    reports.aborts_for_drops
+        && misses_writes(ring, reports, slot, next)
+        && owner().is_some_and(|owner| keeps_keys(ring, owner))
+}
+
+/// Whether the owner of `slot` must keep it, because a handover to `next` would lose keys without consent, and no
+/// refill will change that.
 pub(crate) fn bars_handover(ring: &RingState, reports: &Reports, slot: Slot, next: Handle) -> bool {
     let owner = ring.sets(slot).owner();
     let Some(owner) = owner.and_then(|owner| ring.by_handle(owner)) else {
@@ -64,11 +117,17 @@ pub(crate) fn bars_handover(ring: &RingState, reports: &Reports, slot: Slot, nex
     let is_worse = of(ring, reports, next)
         .zip(of(ring, reports, owner.handle))
         .is_some_and(|(next, owner)| next.is_worse_than(owner, slot));
-    is_worse
-        && ring
-            .maintenance
-            .get(&owner.node_id)
-            .is_none_or(|maintenance| maintenance.by_node || maintenance.keeps_keys)
+    let gets_no_refill =
+        || keeps_dropping(ring, reports, slot, next) || lacks_time(ring, reports, owner);
+    (is_worse && keeps_keys(ring, owner))
+        || (holds_handover(ring, reports, slot, next) && gets_no_refill())
+}
+
+/// The replicas that serve `slot`, owner first.
+fn readers(ring: &RingState, slot: Slot) -> Vec<Handle> {
+    let serves = |handle: &Handle| ring.is_up(*handle) && !ring.awaits_refill(*handle, slot);
+    let listed = ring.sets(slot).read_set().iter();
+    listed.copied().filter(serves).collect()
 }
 
 /// Why a replica lacks keys, least serious first.
@@ -119,18 +178,17 @@ impl<'a> RingGaps<'a> {
 
     /// The replicas that serve `slot`, owner first.
     pub(crate) fn readers(&self, slot: Slot) -> Vec<Handle> {
-        let ring = self.ring;
-        let serves = |handle: &Handle| ring.is_up(*handle) && !ring.awaits_refill(*handle, slot);
-        let listed = ring.sets(slot).read_set().iter();
-        listed.copied().filter(serves).collect()
+        readers(self.ring, slot)
     }
 
     fn has(&self, member: Handle, test: impl Fn(&Gaps) -> bool) -> bool {
         self.members.get(&member).is_some_and(|gaps| test(gaps))
     }
 
-    pub(crate) fn has_any_dropped(&self) -> bool {
-        self.members.values().any(|gaps| !gaps.dropped.is_empty())
+    /// The replicas that have dropped writes.
+    pub(crate) fn dropped(&self) -> impl Iterator<Item = (Handle, Slot)> {
+        let members = self.members.iter();
+        members.flat_map(|(member, gaps)| gaps.dropped.iter().map(|slot| (*member, *slot)))
     }
 
     /// Whether `member` has dropped a write to `slot` since its last copy began.

@@ -119,6 +119,8 @@ pub struct Reports {
     pub(crate) promotes_incoming: bool,
     /// Whether the ring is a plain cache whose lost servers the leader works around.
     pub(crate) recovers_cache: bool,
+    /// Whether the feature level keeps slots from a replica that has dropped writes.
+    pub(crate) aborts_for_drops: bool,
     pub(crate) warm_up: warm_up::Attempts,
     pub(crate) repairs: repairs::Repairs,
     /// The last known number of keys in each node's store.

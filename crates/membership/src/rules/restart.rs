@@ -38,7 +38,7 @@ pub struct KeysAtRisk {
     /// Whether a copy of them is due or has left them out, which blocks the node. Otherwise another replica has
     /// dropped writes or evicted keys.
     pub is_uncopied: bool,
-    /// Whether another replica of them has evicted keys, which no refill brings back.
+    /// Whether another replica of them has evicted keys or keeps dropping writes, so that no refill helps.
     pub is_evicted: bool,
 }
 

@@ -838,38 +838,189 @@ fn a_planned_change_of_owner_first_brings_over_the_keys_that_a_replica_has_dropp
     }
 }
 
-#[test]
-fn a_replica_that_keeps_dropping_keys_delays_a_handover_by_one_refill() {
-    let mut world = cache(2);
-    let last = world.ring_state().last_transition;
-    drop_keys(&mut world);
-    maintain(&mut world, "a").unwrap();
-    until_step(&mut world, Step::CatchingUp);
-    world.run_until("the refill's end", |world| world.step().is_none());
-    drop_keys(&mut world);
-    world.run_until("the handover", |world| !world.owns(&id("a")));
-    assert_eq!(world.ring_state().last_transition, last.next());
-}
-
-#[test]
-fn a_replica_that_keeps_dropping_keys_delays_a_slow_transition_by_three_refills() {
-    let mut world = cache(2);
-    let mut refills = BTreeSet::new();
-    world.drain("a").unwrap();
-    while world.step() <= Some(Step::Prepared) || world.ring_state().running_refill().is_some() {
-        match world.ring_state().running_refill() {
+/// Runs for a minute in which the replicas drop keys whenever `drops` says so. Returns the number of refills, and
+/// whether some owner ever lacked keys.
+fn run_dropping(world: &mut World, drops: impl Fn(&World, usize) -> bool) -> (usize, bool) {
+    let (mut refills, mut has_lost) = (BTreeSet::new(), false);
+    for _ in 0..240 {
+        let ring = world.ring_state();
+        match ring.running_refill() {
             Some(refill) => drop(refills.insert(refill.id)),
-            None => {
-                drop_keys(&mut world);
-                // The last refill no longer counts as recent.
-                world.now_ms += 5_000;
-            }
+            None if drops(world, refills.len()) => drop(drop_keys(world)),
+            None => {}
         }
         world.nodes_act();
         world.leader_acts();
-        assert!(refills.len() <= 3);
+        world.now_ms += 250;
+        has_lost |= !owners_are_whole(world);
     }
-    assert_eq!(refills.len(), 3);
+    (refills.len(), has_lost)
+}
+
+fn needs_consent(world: &World, name: &str) -> bool {
+    let (ring, node) = (world.ring_state(), id(name));
+    let answer = restart::assess(ring, &world.reports, &[node.clone()].into(), world.now_ms);
+    let refuses = answer
+        .unwrap()
+        .keys_at_risk
+        .iter()
+        .any(|keys| keys.is_evicted);
+    let slots = restart::slots_with_only_copies(ring, &world.reports, &node);
+    assert_eq!(refuses, slots > 0);
+    refuses
+}
+
+fn accept_maintenance(world: &mut World, name: &str) {
+    let accepted = RingCommand::Maintain {
+        node: id(name),
+        for_ms: Some(600_000),
+        accept: true,
+    };
+    world.ring_command(accepted).unwrap();
+}
+
+#[test]
+fn an_owner_in_maintenance_keeps_its_slots_from_a_replica_that_keeps_dropping_keys() {
+    let mut world = cache(2);
+    let before = drop_keys(&mut world);
+    assert!(!needs_consent(&world, "a"));
+    maintain(&mut world, "a").unwrap();
+    assert_eq!(run_dropping(&mut world, |_, _| true), (3, false));
+    assert_eq!(owners(&world), before);
+    assert!(needs_consent(&world, "a") && reports(&world, Code::ReplicaIncomplete));
+    accept_maintenance(&mut world, "a");
+    world.run_until("the handover", |world| !world.owns(&id("a")));
+}
+
+#[test]
+fn a_handover_follows_the_first_refill_that_lasts() {
+    for needed in [1, 3, 4] {
+        let mut world = cache(2);
+        let (node, for_ms) = (id("a"), Some(3_600_000));
+        let accept = false;
+        let maintain = RingCommand::Maintain {
+            node,
+            for_ms,
+            accept,
+        };
+        world.ring_command(maintain).unwrap();
+        let outcome = run_dropping(&mut world, |_, refills| refills < needed);
+        assert_eq!(outcome, (needed.min(3), false));
+        assert_eq!(world.owns(&id("a")), needed > 3);
+        // The leader tries again after ten minutes.
+        world.run_until("the handover", |world| !world.owns(&id("a")));
+        assert!(owners_are_whole(&world) && !needs_consent(&world, "a"));
+    }
+}
+
+#[test]
+fn dropped_keys_delay_a_handover_by_one_refill_if_accepted_or_at_level_7() {
+    for level in [FeatureLevel(7), FeatureLevel::NEWEST] {
+        let mut world = cache_with(level, 2, BY_TIME);
+        match level == FeatureLevel::NEWEST {
+            true => accept_maintenance(&mut world, "a"),
+            false => maintain(&mut world, "a").unwrap(),
+        }
+        let outcome = run_dropping(&mut world, |world, _| world.owns(&id("a")));
+        assert_eq!(outcome, (1, true));
+        assert!(!world.owns(&id("a")));
+    }
+}
+
+#[test]
+fn a_drain_to_a_replica_that_keeps_dropping_keys_is_aborted_unless_that_is_accepted() {
+    for (step, relapses, accepts) in [
+        (Step::Prepared, usize::MAX, false),
+        (Step::Joint, usize::MAX, false),
+        (Step::Joint, 3, false),
+        (Step::Prepared, usize::MAX, true),
+    ] {
+        let mut world = cache(2);
+        world.edit_ring(|ring| ring.config.soak_ms = 0);
+        let change = world.ring_state().next_change;
+        let mut command = RingCommand::Change {
+            change: Change::Drain { node: id("a") },
+            expected_layout_epoch: None,
+        };
+        if accepts {
+            command = RingCommand::AcceptUnreadable(command.into());
+        }
+        world.ring_command(command).unwrap();
+        let (refills, has_lost) = run_dropping(&mut world, |world, refills| {
+            world.step() == Some(step) && refills < relapses
+        });
+        let record = &world.ring_state().changes[&change];
+        let expected = match accepts || relapses == 3 {
+            true => (&ChangePhase::Done, None),
+            false => (&ChangePhase::Aborted, Some(Cause::Lacking)),
+        };
+        assert_eq!((&record.phase, record.drop_cause), expected, "{step:?}");
+        assert_eq!(has_lost, accepts, "{step:?}");
+        assert!(accepts || refills == 3, "{step:?}: {refills}");
+    }
+}
+
+#[test]
+fn a_stopping_agent_without_time_for_a_refill_keeps_the_slots_with_dropped_keys() {
+    for (keys, keeps) in [(100_000, false), (100_001, true)] {
+        let mut world = cache(2);
+        let before = share(&world, "a").1;
+        for name in MEMBERS {
+            world.reports.set_stored_keys(&id(name), keys);
+        }
+        drop_keys(&mut world);
+        run(&mut world, 8_000, |node, report| {
+            report.stopping_ms = (node == "a").then_some(60_000);
+        });
+        assert!(directive_of(&mut world, "a").may_exit, "{keys}");
+        assert!(owners_are_whole(&world), "{keys}");
+        assert_eq!(share(&world, "a").1, if keeps { before } else { 0 });
+        until_down(&mut world, "a");
+    }
+}
+
+#[test]
+fn a_write_that_is_dropped_during_a_handover_is_refilled_before_the_owner_changes() {
+    let mut world = cache(2);
+    maintain(&mut world, "a").unwrap();
+    world.run_until("a batch", |world| !world.ring_state().batches.is_empty());
+    drop_keys(&mut world);
+    assert_eq!(run_dropping(&mut world, |_, _| false), (1, false));
+    assert!(!world.owns(&id("a")));
+}
+
+#[test]
+fn a_handover_waits_for_a_switched_transition_that_keeps_it_from_its_refill() {
+    let mut world = cache(2);
+    world.join("x").unwrap();
+    until_step(&mut world, Step::Switched);
+    drop_keys(&mut world);
+    maintain(&mut world, "a").unwrap();
+    // The transition cannot end while x is disconnected.
+    for _ in 0..60 {
+        world.nodes_act();
+        world.reports.unlink(&id("x"));
+        world.leader_acts();
+        world.now_ms += 250;
+        assert!(owners_are_whole(&world));
+    }
+    assert!(world.step() == Some(Step::Switched) && world.owns(&id("a")));
+}
+
+#[test]
+fn rebalancing_skips_a_replica_that_keeps_dropping_keys() {
+    let mut world = cache(2);
+    maintain(&mut world, "a").unwrap();
+    world.run_until("the handover", |world| !world.owns(&id("a")));
+    let end = RingCommand::Maintain {
+        node: id("a"),
+        for_ms: None,
+        accept: false,
+    };
+    world.ring_command(end).unwrap();
+    let (_, has_lost) = run_dropping(&mut world, |_, _| true);
+    assert!(!has_lost && !world.owns(&id("a")));
+    assert_eq!(run_dropping(&mut world, |_, _| true), (0, false));
 }
 
 #[test]

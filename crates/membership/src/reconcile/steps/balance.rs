@@ -13,7 +13,10 @@ use crate::{
         balance::{Moves, Transfer},
     },
     reconcile::loads::{Activity, Wait},
-    reports::{Reports, gaps::RingGaps},
+    reports::{
+        Reports,
+        gaps::{RingGaps, bars_handover},
+    },
     rules::balancing,
 };
 
@@ -123,7 +126,8 @@ fn pending_handovers(ring: &RingState, reports: &Reports) -> Vec<(Slot, Handle)>
         handovers.extend(pending.map(|slot| (*slot, to.handle)));
     }
     let kept = RingGaps::new(ring, reports).uncopied_from_owner();
-    handovers.retain(|(slot, _)| !kept.contains(slot));
+    handovers
+        .retain(|(slot, next)| !kept.contains(slot) && !bars_handover(ring, reports, *slot, *next));
     handovers.sort_unstable();
     handovers
 }

@@ -8,7 +8,7 @@ use super::{FAILOVER_BUDGET_MS, SEAL_BUDGET_MS, batch, current, failover};
 use crate::{
     decide::hand_over_passes,
     model::{HandOver, HandoverBatch, RingState, State},
-    reports::Reports,
+    reports::{Reports, gaps::holds_handover},
 };
 
 /// The minimum and maximum time that a finished handover waits to share an epoch with others, in ms.
@@ -68,6 +68,15 @@ fn should_commit(
     commits
 }
 
+/// Whether a cache's successor has reported a dropped write since its handover began. That never stops a failover,
+/// whose owner is marked down.
+fn loses_writes(ring: &RingState, batch: &HandoverBatch, reports: &Reports) -> bool {
+    ring.handle(&batch.successor).is_some_and(|next| {
+        let mut slots = batch.slots.iter();
+        slots.any(|slot| holds_handover(ring, reports, *slot, next))
+    })
+}
+
 /// The batch commits and aborts to propose now.
 pub(super) fn next_step(
     state: &State,
@@ -89,6 +98,7 @@ pub(super) fn next_step(
     for batch in ready.into_iter().filter(|_| commits) {
         let step = match batch.intent {
             Some(_) => failover::commit(ring, batch, reports),
+            None if loses_writes(ring, batch, reports) => Some(HandOver::Abort { batch: batch.id }),
             None => batch::commit(ring, batch, reports),
         };
         // One invalid step would get the whole entry rejected.

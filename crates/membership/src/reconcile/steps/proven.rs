@@ -74,7 +74,7 @@ pub(crate) fn gather(
         }
         // A handshake has the node's epoch, but only a report has the entries that it dropped.
         let needs_report = matches!(transition.step, Step::Joint | Step::Switched)
-            && warm_up::applies(ring, reports);
+            && (warm_up::applies(ring, reports) || ring.refills_replicas());
         if report.adopted < *required || (needs_report && !report.has_reported()) {
             gap(Missing::Ack(*required));
         }

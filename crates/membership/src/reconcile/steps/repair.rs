@@ -1,27 +1,21 @@
 //! Refills a cache's replica that has dropped keys, before a planned change makes it the owner.
 //!
-//! Failovers do not come here. A refill ends within the warm-up limit, and the change of owner then goes ahead even
-//! if the replica has dropped keys again.
+//! Failovers do not come here. If the replica drops keys again, a *guarded* change repeats the refill a few times and
+//! then gives up. One whose loss was accepted, or below feature level 8, goes ahead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_ring::{Handle, Slot, Step};
+use annulus_ring::{Handle, NodeId, Slot, Step};
 
 use super::{refill, start_batches};
 use crate::{
-    health::Fault,
-    model::{HandOver, RingCommand, RingState, State},
-    reports::{Reports, gaps::RingGaps},
-    rules::transition::soak_left_ms,
+    model::{HandOver, RingCommand, RingState, State, TransitionState},
+    reports::{Reports, gaps},
+    rules::{cache, transition::soak_left_ms},
 };
 
-/// A refill scans its source, and an agent that is stopping has time for about this many keys.
-const MAX_KEYS_OF_STOPPING_SOURCE: u64 = 100_000;
-/// How long a leaving owner waits for the end of a transition that a refill can no longer interrupt, in ms.
+/// How long an unguarded handover waits for the end of a transition that a refill can no longer interrupt, in ms.
 const MAX_BLOCKED_MS: u64 = 10_000;
-
-/// How many refills a transition waits for. A replica that is out of memory drops keys again after each.
-const MAX_DELAYS: u8 = 3;
 
 /// Slots by their next owner.
 type Successors = BTreeMap<Handle, Vec<Slot>>;
@@ -31,25 +25,18 @@ fn lacking(
     ring: &RingState,
     reports: &Reports,
     changes: impl Iterator<Item = (Slot, Handle)>,
+    is_guarded: impl Fn(Slot, Handle) -> bool,
 ) -> Successors {
-    let (gaps, mut found) = (RingGaps::new(ring, reports), Successors::new());
     let can_copy = |handle: Handle| {
         ring.by_handle(handle).is_some_and(|member| {
-            let keys = reports.stored_keys.get(&member.node_id);
-            refill::can_copy(ring, reports, member)
-                && (!reports.health(ring, member).has(Fault::Stopping)
-                    || keys.is_some_and(|keys| *keys <= MAX_KEYS_OF_STOPPING_SOURCE))
+            refill::can_copy(ring, reports, member) && !gaps::lacks_time(ring, reports, member)
         })
     };
-    if !gaps.has_any_dropped() {
-        return found;
-    }
-    for (slot, next) in changes.filter(|(slot, next)| gaps.has_dropped(*next, *slot)) {
-        if let [owner, peers @ ..] = &gaps.readers(slot)[..]
-            && ring.sets(slot).owner() == Some(*owner)
-            && peers.contains(&next)
-            && !reports.repairs.is_fresh(next, slot)
-            && can_copy(*owner)
+    let mut found = Successors::new();
+    for (slot, next) in changes {
+        if gaps::misses_writes(ring, reports, slot, next)
+            && (is_guarded(slot, next) || !reports.repairs.is_fresh(next, slot))
+            && ring.sets(slot).owner().is_some_and(can_copy)
             && can_copy(next)
         {
             found.entry(next).or_default().push(slot);
@@ -58,23 +45,76 @@ fn lacking(
     found
 }
 
-/// The refill that must precede the transition which has just started.
-pub(super) fn before_transition(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
-    let target = &ring.transition_at(Step::Prepared)?.target;
-    if reports.repairs.delays() >= MAX_DELAYS || !refill::may_interrupt(ring, true) {
-        return None;
-    }
-    let owners = target
-        .iter()
-        .filter_map(|(slot, new)| Some((*slot, *new.first()?)));
-    refill::start_for(ring, lacking(ring, reports, owners))
+fn next_owners(transition: &TransitionState) -> impl Iterator<Item = (Slot, Handle)> {
+    let target = transition.target.iter();
+    target.filter_map(|(slot, new)| Some((*slot, *new.first()?)))
 }
 
-/// Splits `batches` into those that may start, and the slots whose next owners need a refill first.
+/// The running transition, if it refills replicas and has not switched.
+fn unswitched(ring: &RingState) -> Option<&TransitionState> {
+    ring.transition.as_ref().filter(|transition| {
+        ring.refills_replicas() && !transition.is_refill() && transition.step < Step::Switched
+    })
+}
+
+/// Whether `transition` would rather be aborted than lose a dropped write. A warm-up of 0 accepts the loss.
+fn is_guarded(ring: &RingState, transition: &TransitionState, reports: &Reports) -> bool {
+    let warm_up = ring.config.warm_up;
+    reports.aborts_for_drops
+        && (warm_up.is_none() || warm_up.limit_ms() > 0)
+        && !cache::aborted_if_unreadable(ring, transition).is_empty()
+}
+
+/// The refill that must precede the switch of the running transition, which then starts again.
+pub(super) fn before_transition(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
+    let transition = unswitched(ring)?;
+    let is_guarded = is_guarded(ring, transition, reports);
+    if !(is_guarded || transition.step == Step::Prepared)
+        || !reports.repairs.may_delay_transition()
+        || !refill::may_interrupt(ring, true)
+    {
+        return None;
+    }
+    let lacking = lacking(ring, reports, next_owners(transition), |_, _| is_guarded);
+    refill::start_for(ring, lacking)
+}
+
+/// A next owner that has dropped writes, and gets no further refill before the switch. [`before_transition`] goes first.
+pub(super) fn unrepaired(ring: &RingState, reports: &Reports) -> Option<NodeId> {
+    let transition = unswitched(ring).filter(|_| ring.paused.is_none())?;
+    let may_wait = transition.step < Step::Joint && reports.repairs.may_delay_transition();
+    if may_wait || !is_guarded(ring, transition, reports) {
+        return None;
+    }
+    let (_, next) = next_owners(transition)
+        .find(|(slot, next)| gaps::misses_writes(ring, reports, *slot, *next))?;
+    Some(ring.by_handle(next)?.node_id.clone())
+}
+
+/// Removes the slots from `batches` that `is_held` for their successor.
+fn without(
+    ring: &RingState,
+    mut batches: Vec<HandOver>,
+    is_held: impl Fn(Slot, Handle) -> bool,
+) -> Vec<HandOver> {
+    batches.retain_mut(|batch| match batch {
+        HandOver::Begin {
+            successor, slots, ..
+        } => {
+            let next = ring.handle(successor);
+            slots.retain(|slot| next.is_none_or(|next| !is_held(*slot, next)));
+            !slots.is_empty()
+        }
+        _ => true,
+    });
+    batches
+}
+
+/// Splits `batches` into those that may start, and the slots whose next owners can get the refill that they need first.
 pub(super) fn split(
     ring: &RingState,
     reports: &Reports,
-    mut batches: Vec<HandOver>,
+    batches: Vec<HandOver>,
 ) -> (Vec<HandOver>, Successors) {
     let changes = batches.iter().filter_map(|batch| match batch {
         HandOver::Begin {
@@ -83,16 +123,13 @@ pub(super) fn split(
         _ => None,
     });
     let changes = changes.flat_map(|(slots, next)| slots.iter().map(move |slot| (*slot, next)));
-    let waiting = lacking(ring, reports, changes);
-    let held: BTreeSet<_> = waiting.values().flatten().collect();
-    batches.retain_mut(|batch| match batch {
-        HandOver::Begin { slots, .. } => {
-            slots.retain(|slot| !held.contains(slot));
-            !slots.is_empty()
-        }
-        _ => true,
+    let is_held = |slot, next| gaps::holds_handover(ring, reports, slot, next);
+    let waiting = lacking(ring, reports, changes, is_held);
+    let refilled: BTreeSet<_> = waiting.values().flatten().collect();
+    let ready = without(ring, batches, |slot, next| {
+        refilled.contains(&slot) || is_held(slot, next)
     });
-    (batches, waiting)
+    (ready, waiting)
 }
 
 /// Starts handovers that only improve the balance, or else their refill. That waits for all other work.
@@ -132,6 +169,9 @@ pub(super) fn leave(
         Some(transition) if reports.repairs.blocked_ms(now_ms) < MAX_BLOCKED_MS => {
             (soak_left_ms(ring, transition, state.ring_time_ms) > 0).then_some(RingCommand::Settle)
         }
-        _ => start_batches(state, ring, batches),
+        _ => {
+            let is_held = |slot, next| gaps::holds_handover(ring, reports, slot, next);
+            start_batches(state, ring, without(ring, batches, is_held))
+        }
     }
 }

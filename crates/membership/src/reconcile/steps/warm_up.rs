@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{NodeId, SessionId, Slot, Step, TransitionId};
 
-use super::current;
+use super::{current, repair};
 use crate::{
     health::risk::check_abort,
     model::{
@@ -211,9 +211,10 @@ pub(super) fn abort_unreadable(
         .filter_map(|node| Some((node.clone(), drop_cause(ring, transition, reports, node)?)));
     let slow = overdue(state, ring, transition, reports).map(|node| (node, Cause::Slow));
     let lost = purged_for_good(ring, transition, reports, now_ms).map(|node| (node, Cause::Lost));
+    let lacking = lacking(ring, transition, reports).or_else(|| repair::unrepaired(ring, reports));
     let (node, cause) = dropping
         .chain(lost)
-        .chain(lacking(ring, transition, reports).map(|node| (node, Cause::Lacking)))
+        .chain(lacking.map(|node| (node, Cause::Lacking)))
         .chain(slow)
         .find(|(_, cause)| *cause == Cause::Unreadable || state.rules().aborts_for_drops)?;
     // A rollback must not lose other entries for the sake of this one.
