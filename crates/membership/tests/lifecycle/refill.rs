@@ -838,14 +838,18 @@ fn a_planned_change_of_owner_first_brings_over_the_keys_that_a_replica_has_dropp
     }
 }
 
-/// Runs for a minute in which the replicas drop keys whenever `drops` says so. Returns the number of refills, and
-/// whether some owner ever lacked keys.
+/// Runs for a minute in which the replicas drop keys whenever `drops` says so. Returns the number of refills of a's
+/// slots, and whether some owner ever lacked keys.
 fn run_dropping(world: &mut World, drops: impl Fn(&World, usize) -> bool) -> (usize, bool) {
     let (mut refills, mut has_lost) = (BTreeSet::new(), false);
     for _ in 0..240 {
         let ring = world.ring_state();
         match ring.running_refill() {
-            Some(refill) => drop(refills.insert(refill.id)),
+            Some(refill) => {
+                let is_a = |handle: &Handle| Some(*handle) == ring.handle(&id("a"));
+                let lists_a = refill.target.values().any(|list| list.iter().any(is_a));
+                refills.extend(lists_a.then_some(refill.id));
+            }
             None if drops(world, refills.len()) => drop(drop_keys(world)),
             None => {}
         }
