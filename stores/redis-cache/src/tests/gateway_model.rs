@@ -32,6 +32,7 @@ mod deadlines;
 mod full;
 mod handover;
 mod history;
+mod mixed;
 mod renames;
 mod replay;
 mod replicas;
@@ -71,6 +72,8 @@ struct Mode {
     keeps_bases: bool,
     /// Whether several helpers write at once.
     helpers_race: bool,
+    /// Whether helpers use all their operations and retry them, and no server may drop a key.
+    mixes_writers: bool,
 }
 
 struct Call {
@@ -363,6 +366,9 @@ impl World {
         if self.mode.fills {
             self.check_drops(&unit);
         }
+        if self.mode.mixes_writers {
+            self.assert_no_drops();
+        }
         if drops_late_images {
             self.excuse_replica_drop(&unit);
         }
@@ -429,6 +435,9 @@ impl World {
             (Ok(reply), _) => {
                 let values: Vec<usize> = resp::decode(&reply).unwrap();
                 self.history.check(&key, &values, began, self.tick);
+                if self.mode.mixes_writers && values.is_empty() && key.starts_with("value") {
+                    self.history.check_miss(&key, began, self.tick);
+                }
                 self.note(if values.is_empty() { "miss" } else { "hit" });
             }
             (Err(_), _) => self.note("unknown"),
@@ -443,6 +452,7 @@ impl World {
         }
         let mut gateways: [Gateway; GATEWAYS] = Default::default();
         let mut renamers: [renames::Renamer; 3] = Default::default();
+        let mut helpers: [Option<mixed::HelperCall>; 4] = Default::default();
         for tick in 1..ticks {
             self.tick = tick;
             match self.random.usize(..100) {
@@ -451,6 +461,10 @@ impl World {
                 6..14 => {
                     let node = self.random.usize(..2);
                     self.adopt(node);
+                }
+                14..18 | 45..52 if mode.mixes_writers => {
+                    let at = self.random.usize(..helpers.len());
+                    self.step_helper(&mut helpers[at]);
                 }
                 14..18 => self.help(),
                 18 if !self.orphans.is_empty() => {

@@ -15,6 +15,7 @@ const FILLING: Mode = Mode {
     orders_keys: false,
     keeps_bases: false,
     helpers_race: false,
+    mixes_writers: false,
 };
 
 impl World {

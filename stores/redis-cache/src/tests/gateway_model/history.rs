@@ -10,6 +10,8 @@ struct Writes {
     replaced: BTreeMap<usize, usize>,
     /// A list's elements up to this one may be missing.
     excused: usize,
+    /// The writes that delete the key.
+    deletions: Vec<usize>,
 }
 
 impl Writes {
@@ -49,6 +51,20 @@ impl History {
 
     pub(super) fn acknowledge_removal(&mut self, key: &str, value: usize, now: usize) {
         self.keys.get_mut(key).unwrap().replaced.insert(value, now);
+    }
+
+    pub(super) fn begin_deletion(&mut self, key: &str, now: usize) {
+        let writes = self.keys.entry(key.to_owned()).or_default();
+        writes.deletions.push(now);
+    }
+
+    /// Checks that a key which a read has missed was never written, or may have been deleted last.
+    pub(super) fn check_miss(&self, key: &str, began: usize, now: usize) {
+        let writes = &self.keys[key];
+        let is_written = writes.acknowledged.values().any(|at| *at < began);
+        let may_be_last = |deletion| writes.replaced.get(deletion).is_none_or(|at| *at >= began);
+        let is_expected = !is_written || writes.deletions.iter().any(may_be_last);
+        assert!(is_expected, "tick {now}: {key} is missing");
     }
 
     /// Checks a read that ran from `began` to `now`.

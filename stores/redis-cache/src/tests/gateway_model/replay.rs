@@ -94,7 +94,7 @@ impl World {
     }
 
     /// The owner's unit of a call, and its `begin`, write and `stamp` as they run outside a transaction.
-    fn split(&self, call: &mut Call) -> (Unit, [Unit; 3]) {
+    pub(super) fn split(&self, call: &mut Call) -> (Unit, [Unit; 3]) {
         call.next(&self.rings[self.newest()]);
         let whole = call.units.remove(0);
         let mut steps = whole.commands.clone();

@@ -335,6 +335,21 @@ fn a_write_whose_slot_has_left_and_returned_is_not_acknowledged() {
 
 #[test]
 #[ignore = "needs redis-server"]
+fn a_write_whose_owner_has_lost_its_entries_is_not_acknowledged() {
+    script(1, async |mut world| {
+        world.move_to(Some(Step::Copying));
+        let call = world.write(&["INCR", "k"], &["k".into()]).await;
+        world.move_to(Some(Step::Joint));
+        world.nodes[0].redis.run("FLUSHALL");
+        world.nodes[0].store.check().unwrap();
+        world.roll_back();
+        let reply = world.finish_write(call).await;
+        assert!(matches!(reply, Err(Failure::Unknown(_))), "{reply:?}");
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
 fn with_two_replicas_an_image_that_arrives_out_of_order_deletes_its_key() {
     script(2, async |mut world| {
         let first = world.write(&["SET", "k", "old"], &["k".into()]).await;
@@ -478,7 +493,7 @@ fn reverse_writes(world: &World, key: &str, between: impl Fn()) -> String {
 }
 
 /// Makes the node's next versions higher than the other's, as a clock that is ahead does.
-fn advance_versions(node: &Node) {
+pub(super) fn advance_versions(node: &Node) {
     let record = "0 9000000000000000";
     let set = redis::cmd("HSET")
         .arg(("annulus:fence", "v0", record, "v1", record))
