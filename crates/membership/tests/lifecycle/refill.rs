@@ -846,7 +846,7 @@ fn run_dropping(world: &mut World, drops: impl Fn(&World, usize) -> bool) -> (us
         let ring = world.ring_state();
         match ring.running_refill() {
             Some(refill) => {
-                let is_a = |handle: &Handle| Some(*handle) == ring.handle(&id("a"));
+                let is_a = |handle: &Handle| ring.by_handle(*handle).unwrap().node_id == id("a");
                 let lists_a = refill.target.values().any(|list| list.iter().any(is_a));
                 refills.extend(lists_a.then_some(refill.id));
             }
