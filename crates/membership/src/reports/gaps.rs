@@ -6,10 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_ring::{Handle, Member, NodeId, Slot};
 
 use super::{Reports, current};
-use crate::{
-    health::Fault,
-    model::{RingState, Spans},
-};
+use crate::model::{RingState, Spans};
 
 /// A refill scans its source, and an agent that is stopping has time for about this many keys.
 const MAX_KEYS_OF_STOPPING_AGENT: u64 = 100_000;
@@ -83,7 +80,7 @@ pub(crate) fn keeps_dropping(
 /// Whether the agent of `member` would exit before a refill ends.
 pub(crate) fn lacks_time(ring: &RingState, reports: &Reports, member: &Member) -> bool {
     let keys = reports.stored_keys.get(&member.node_id);
-    reports.health(ring, member).has(Fault::Stopping)
+    current(ring, reports, &member.node_id).is_some_and(|report| report.stopping_ms.is_some())
         && keys.is_none_or(|keys| *keys > MAX_KEYS_OF_STOPPING_AGENT)
 }
 
