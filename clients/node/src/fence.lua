@@ -81,18 +81,17 @@ local function mark_prefix(key)
   return string.sub(redis.sha1hex(key), 13, 24)
 end
 
--- The same result as order_write's second, from the key's mark. A helper's mark is PREFIX:EPOCH:VERSION, and a
--- gateway's is PREFIX VERSION. Any other mark is from a write whose place is unknown.
+-- The same result as order_write's second, from the key's mark. gateway/common.lua describes marks and their order.
 local function place_by_mark(key, version)
   local mark = redis.call('HGET', copy, written_field(key))
   if not mark then return 'newest' end
-  local stamped = string.match(mark, '^' .. mark_prefix(key) .. ' (%d+)$')
-  if stamped then return version > tonumber(stamped) and 'newest' or nil end
-  local marked_in, held = string.match(mark, '^' .. mark_prefix(key) .. ':(%d+):(%d+)$')
+  local key_epoch, held = string.match(mark, '^' .. mark_prefix(key) .. ':?(%d*)[: ](%d+)$')
   if not held then return nil end
+  key_epoch = tonumber(key_epoch) or 0
   -- An earlier epoch may have had another owner, with another clock.
-  if tonumber(marked_in) < epoch then return 'newest' end
-  if version ~= tonumber(held) then return version > tonumber(held) and 'newest' or 'superseded' end
+  if key_epoch ~= epoch then return key_epoch < epoch and 'newest' or 'superseded' end
+  -- The versions are equal if a gateway has brought this write.
+  return version > tonumber(held) and 'newest' or 'superseded'
 end
 
 -- A key of another type counts as absent, as it does for MGET.
@@ -140,9 +139,13 @@ for i = 1, count do
   if suspect and shared == '1' then return {UNREADY, fenced} end
 end
 
+local function is_shared(slot)
+  return string.match(redis.call('HGET', fence, slot), '%d+ (%d)') == '1'
+end
+
 -- For a write that goes to other servers too. The agent may not know yet that the slot is shared.
 local function is_moving(slot)
-  return redis.call('HGET', copy, slot) or string.match(redis.call('HGET', fence, slot), '%d+ (%d)') == '0'
+  return redis.call('HGET', copy, slot) or not is_shared(slot)
 end
 
 -- Whether a writer should wait for the agent to reach its epoch. A dead agent delays writes for only 2 s.
@@ -209,14 +212,17 @@ if op == 'set' or op == 'del' or conditional then
     -- The version is odd if this server may have lost its earlier ones. See order_write.
     local lost = head[9] and redis.call('HEXISTS', fence, 'lost') or orders_by_mark and 0 or 1
     version = version + (version + lost) % 2
-    if orders_by_mark then mark = versioned_mark(version) end
+    if orders_by_mark and not is_ahead then mark = versioned_mark(version) end
     -- The other servers get this deadline, because a TTL would start when it arrives.
     local ends = store and ttl ~= '0' and now[1] * 1000 + math.floor(now[2] / 1000) + ttl
     if ends and ends < 2 ^ 53 then
       deadline = string.format('%.0f', ends)
       reply[4], reply[5] = reply[4] or '', deadline
     end
-  elseif not is_owner then
+  elseif is_owner then
+    -- The slot is not shared yet, so the bulk copy will bring this write. A mark would leave the key without an order.
+    if orders_by_mark and epoch <= fenced and not is_shared(slot) then role = nil end
+  else
     if head[9] and tonumber(order) > 0 then record, place = order_write(last, key, tonumber(order)) end
     if orders_by_mark and tonumber(order) > 0 and tonumber(order) % 2 == 0 then
       place = place_by_mark(key, tonumber(order))

@@ -45,6 +45,7 @@ end
 if op == 'call' and count == 0 then return run_command() end
 
 -- An image is a rule, a version, a deadline on the gateway's clock, and a dump.
+-- EXACT is followed by the key's epoch, unless that is 0. See version_of.
 -- A replica may drop a LOOSE image's key. For a KEYED one, it asks for another image instead.
 local EXACT, KEYED, LOOSE, REFUSED = 'E', 'K', 'L', 'R'
 -- In place of a deadline. The last two have the key's size in place of its dump: a LARGE dump does not fit,
@@ -80,26 +81,43 @@ local function ignore_memory_limit()
   call('HDEL', fence, '')
 end
 
--- The field that the helpers set to 1, and a prefix that tells two keys with the same field apart.
+-- The field of the key's mark, and a prefix that tells two keys with the same field apart.
 local function mark_of(key)
   local digest = redis.sha1hex(key)
   return 'w' .. string.sub(digest, 1, 12), string.sub(digest, 13, 24) .. ' '
 end
 
--- 0 for a key that was not written in this transition, and nil for one that follows the rule per slot.
+-- The version and the epoch of a key, which is that of its last write by a helper, or 0. Writes are ordered by that
+-- epoch first: a helper does not merge the former owner's image, so its version can be below the former owner's.
+-- The mark is PREFIX:EPOCH:VERSION, or PREFIX VERSION for epoch 0, which is all that a gateway of 0.6.0 can order.
+-- The version is 0 for a key that was not written in this transition, and nil for one that follows the rule per slot.
 local function version_of(key)
   if not tracks then return nil end
   local field, prefix = mark_of(key)
   local mark = call('HGET', copy, field)
-  if not mark then return 0 end
-  return string.sub(mark, 1, #prefix) == prefix and tonumber(string.sub(mark, #prefix + 1)) or nil
+  if not mark then return 0, 0 end
+  local key_epoch, version = string.match(mark, '^' .. string.sub(prefix, 1, -2) .. ':?(%d*)[: ](%d+)$')
+  if not version then return nil end
+  return tonumber(version), tonumber(key_epoch) or 0
+end
+
+-- The same, but with a version that can be compared with those of an image whose key has `image_epoch`.
+local function version_against(key, image_epoch)
+  local version, key_epoch = version_of(key)
+  if version and key_epoch ~= image_epoch then version = key_epoch < image_epoch and 0 or math.huge end
+  return version, key_epoch
+end
+
+local function exact_rule(key_epoch)
+  return key_epoch > 0 and EXACT .. digits(key_epoch) or EXACT
 end
 
 -- Without a version, the key follows the rule per slot until the transition ends.
-local function mark(key, version)
+local function mark(key, version, key_epoch)
   if not marks then return end
   local field, prefix = mark_of(key)
   if is_based then return call('HDEL', copy, field) end
+  if version and key_epoch > 0 then prefix = string.sub(prefix, 1, -2) .. ':' .. digits(key_epoch) .. ':' end
   call('HSET', copy, field, version and prefix .. digits(version) or 1)
 end
 

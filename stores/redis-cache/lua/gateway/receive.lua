@@ -4,13 +4,18 @@
 local phase, offered = ARGV[6], tonumber(ARGV[7])
 
 local function entry(i)
-  return KEYS[2 + i], unpack(ARGV, 5 * i + 3, 5 * i + 7)
+  return KEYS[2 + i], string.sub(ARGV[5 * i + 3], 1, 1), unpack(ARGV, 5 * i + 4, 5 * i + 7)
+end
+
+-- The epoch of an entry's key on the sender.
+local function image_epoch(i)
+  return tonumber(string.sub(ARGV[5 * i + 3], 2)) or 0
 end
 
 -- `offer` asks whether an image is needed here. Result: Needed, Wait for a turn, or Superseded.
 if op == 'offer' then
   local key, _, version = entry(1)
-  local held, turn = version_of(key), turn_of('receive', key, offered)
+  local held, turn = version_against(key, image_epoch(1)), turn_of('receive', key, offered)
   if not held or held >= tonumber(version) then return 'S' end
   if must_wait(turn) then return 'W' end
   delay_turn(turn, offered, UNTIL_DELIVERY)
@@ -99,7 +104,7 @@ if op == 'store' and ARGV[4] ~= '0' then
   for i = 1, count do
     local key, _, _, deadline, _, replay = entry(i)
     local is_omitted = tonumber(deadline) == OMITTED
-    local held = (is_omitted or replay ~= '') and version_of(key)
+    local held = (is_omitted or replay ~= '') and version_against(key, image_epoch(i))
     if is_omitted and not held and not is_outdated then return 'I' end
     outcomes[i] = held and replay ~= '' and accept_replay(key, held, replay, has_room) or 'S'
   end

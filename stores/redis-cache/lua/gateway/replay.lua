@@ -40,7 +40,7 @@ local function run_replay(key, held, replay)
   -- The earlier commands must not run again.
   if has_run == false then clear_base(key) end
   if not has_run then return nil end
-  mark(key, version)
+  mark(key, version, select(2, version_of(key)))
   set_base(key, version, bytes)
   raise(version)
   return version

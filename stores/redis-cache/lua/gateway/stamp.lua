@@ -54,15 +54,18 @@ if op == 'peek' or op == 'stamp' then
   if op == 'stamp' then ignore_memory_limit() end
   for i = 1, count do
     local key, deadline, dump = KEYS[2 + i], DROPPED, ''
-    local previous = not is_ahead and version_of(key) or nil
+    local previous, key_epoch
+    if not is_ahead then previous, key_epoch = version_of(key) end
     local rule, version, is_wanted = previous and EXACT or LOOSE, 0, false
     local may_omit = string.sub(ARGV[7], i, i) == '1'
     local base = may_omit and replica_base(key)
     if op == 'stamp' then
-      mark(key, previous and next_version)
+      local is_lost = previous and has_left(key_epoch)
+      -- The key keeps its version, so that the new owner's next write replaces it, though not by a replay.
+      if is_lost then clear_base(key) else mark(key, previous and next_version, key_epoch) end
       -- A refused key takes no version, which would make the new owner's images look late. It gets the lowest
       -- one that a later image can have.
-      if not previous and epoch < last_epoch then
+      if is_lost or (not previous and epoch < last_epoch) then
         rule, version = REFUSED, last_version + 1
       else
         version, is_wanted, is_stamped = next_version, not is_ahead, true
@@ -75,7 +78,7 @@ if op == 'peek' or op == 'stamp' then
       images[i] = keyed_image(key, version, base)
     elseif bytes <= limit then
       if is_wanted and limit > 0 then deadline, dump = contents(key, rule, may_omit) end
-      images[i] = {rule, version, deadline, dump, previous or 0}
+      images[i] = {rule == EXACT and exact_rule(key_epoch) or rule, version, deadline, dump, previous or 0}
     end
   end
   if is_stamped then raise(next_version) end

@@ -3,12 +3,16 @@
 for i = 1, count do
   local key, rule, version, deadline, dump = entry(i)
   version = tonumber(version)
-  local code, held = tonumber(deadline), rule == EXACT and version_of(key) or nil
+  local code, held, key_epoch = tonumber(deadline), nil, nil
+  if rule == EXACT then held, key_epoch = version_against(key, image_epoch(i)) end
   local applies = held and version > held
   outcomes[i] = 'S'
   if op ~= 'store' then
     if op == 'merge' and not held then mark(key) end
   elseif not held and is_outdated then
+    outcomes[i] = REFUSED
+  elseif held and key_epoch > math.max(image_epoch(i), epoch) then
+    -- The helper may have written on a new owner that lacked this write. An `add` or a `touch` has then undone it.
     outcomes[i] = REFUSED
   elseif not held and not is_stored[i] then
     local place
@@ -20,7 +24,7 @@ for i = 1, count do
     if is_late and code == ABSENT and exists(key) then note_gap(slot) end
   end
   if applies then
-    mark(key, held and version)
+    mark(key, held and version, image_epoch(i))
     local problem
     if code < FOREVER then
       problem = code ~= ABSENT and (code == LARGE and 'large' or disorder)

@@ -10,6 +10,7 @@ const WITHOUT_DUMP: [i64; 2] = [-4, -5];
 
 #[derive(Clone, Debug)]
 pub(super) struct Image {
+    /// A letter, and after `E` the key's epoch, if it has one.
     rule: String,
     pub version: u64,
     /// The version that `stamp` replaced.
@@ -71,7 +72,7 @@ impl Image {
 
     /// Whether the key has a version of its own.
     pub(super) fn is_exact(&self) -> bool {
-        self.rule == "E"
+        self.rule.starts_with('E')
     }
 
     /// Whether a replica that cannot use the image asks for another.

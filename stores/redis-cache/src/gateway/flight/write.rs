@@ -262,7 +262,7 @@ impl Shared {
         let (attempt, steps) = (&self.attempt, self.steps(flight));
         let sets = attempt.lookup.sets(flight.slot);
         // Over several epochs, the slot may have left its owner and returned. Only the fence can tell.
-        let run = self.run.as_ref().filter(|run| !run.is_exact);
+        let run = self.run.as_ref();
         let (generation, epoch) = (attempt.lookup.snapshot().generation, attempt.lookup.epoch());
         let owned_since = run
             .filter(|run| run.generation == generation.0 && epoch.0 > run.epoch + 1)
