@@ -20,8 +20,9 @@ import (
 // reconnectInterval limits how often a connection to the wrong party is replaced.
 const reconnectInterval = time.Second
 
-// errUnsent marks an attempt that failed before it had a connection.
-var errUnsent = fmt.Errorf("%w", ErrUnavailable)
+// errUnserved marks an attempt that failed before it had a connection, or that a node refused as unavailable,
+// as one does that cannot forward it.
+var errUnserved = fmt.Errorf("%w", ErrUnavailable)
 
 // ConnConfig configures a [Conn].
 type ConnConfig struct {
@@ -109,7 +110,7 @@ func (c *Conn) UnaryInterceptor() grpc.UnaryClientInterceptor {
 			return invoke(ctx, method, message, reply, base, options...)
 		}
 		return withStatus(c.router.Do(ctx, request, func(ctx context.Context, target Target) error {
-			node, release, err := c.acquire(target)
+			node, release, err := c.acquire(target, false)
 			if err != nil {
 				return err
 			}
@@ -146,7 +147,7 @@ func (c *Conn) address(node *Member) string {
 	return node.Endpoint
 }
 
-func (c *Conn) acquire(target Target) (node *grpc.ClientConn, release func(), err error) {
+func (c *Conn) acquire(target Target, uploads bool) (node *grpc.ClientConn, release func(), err error) {
 	if table := c.router.client.table.Load(); c.pruned.Load() != table {
 		c.pruned.Store(table)
 		addresses := make(map[string]bool, len(table.members))
@@ -158,6 +159,9 @@ func (c *Conn) acquire(target Target) (node *grpc.ClientConn, release func(), er
 	address := c.address(target.Node)
 	if address == "" {
 		return nil, nil, fmt.Errorf("%w: %s has no service address; start its agent with --service", ErrUnavailable, target.Node.NodeID)
+	}
+	if uploads {
+		return c.pool.AcquireForUpload(address)
 	}
 	return c.pool.Acquire(address)
 }
@@ -202,13 +206,15 @@ func (c *Conn) interpret(target Target, r response) error {
 		// A node with a newer epoch forwarded the request. The next one should go directly.
 		c.router.client.requestRefresh(version)
 	}
-	kind := errUnsent
+	kind := errUnserved
 	if r.sent {
 		kind = ErrOutcomeUnknown
 	}
 	switch {
 	case r.err == nil:
 		return nil
+	case errors.Is(rejection, ErrUnavailable):
+		return fmt.Errorf("%w: the node refused the request: %s", errUnserved, status.Convert(r.err).Message())
 	case rejection != nil:
 		return fmt.Errorf("%w: %s", rejection, status.Convert(r.err).Message())
 	case code == codes.DeadlineExceeded:

@@ -23,7 +23,7 @@ func (c *Conn) StreamInterceptor() grpc.StreamClientInterceptor {
 			return streamer(ctx, desc, base, method, options...)
 		}
 		options = slices.Clone(options)
-		s := &routedStream{conn: c, ctx: ctx, request: request, ready: make(chan struct{})}
+		s := &routedStream{conn: c, ctx: ctx, request: request, uploads: desc.ClientStreams, ready: make(chan struct{})}
 		s.open = func(ctx context.Context, node *grpc.ClientConn) (grpc.ClientStream, error) {
 			return streamer(ctx, desc, node, method, options...)
 		}
@@ -43,6 +43,7 @@ type routedStream struct {
 	ctx     context.Context
 	request Request
 	open    func(context.Context, *grpc.ClientConn) (grpc.ClientStream, error)
+	uploads bool
 	sent    bool
 
 	// ready is closed once the fields below are final.
@@ -56,7 +57,7 @@ type routedStream struct {
 func (s *routedStream) route(message any) {
 	defer close(s.ready)
 	s.err = withStatus(s.conn.router.Do(s.ctx, s.request, func(_ context.Context, target Target) error {
-		node, release, err := s.conn.acquire(target)
+		node, release, err := s.conn.acquire(target, s.uploads)
 		if err != nil {
 			return err
 		}

@@ -179,16 +179,38 @@ func TestACallOutlastsItsNodesRestart(t *testing.T) {
 	}
 }
 
-func TestOpenStreamsDelayNoOtherCall(t *testing.T) {
-	_, conn := connect(t, newNode(t, "a", nil, grpc.MaxConcurrentStreams(1024)))
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
-	for range 1100 {
-		_, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true}, "/test/Call", annulus.OwnerOf("k"))
-		check(t, err)
-	}
-	_, err := unary(ctx, conn, annulus.OwnerOf("k"))
+func TestACallOutlastsTheRestartOfAnOwnerBehindAForwarder(t *testing.T) {
+	var refusals atomic.Int32
+	_, conn := connect(t, newNode(t, "a", func(stream grpc.ServerStream, _ metadata.MD) error {
+		if refusals.Add(1) <= 3 {
+			return refuse(stream, "annulus-refused", "unavailable")
+		}
+		return nil
+	}))
+	_, err := unary(t.Context(), conn, annulus.OwnerOf("k"))
 	check(t, err)
+}
+
+func TestOpenStreamsDelayNoOtherCall(t *testing.T) {
+	// A node can close a connection with 80 unread uploads.
+	for limit, desc := range map[uint32]grpc.StreamDesc{1024: {ServerStreams: true}, 80: {ClientStreams: true}} {
+		_, conn := connect(t, newNode(t, "a", func(stream grpc.ServerStream, headers metadata.MD) error {
+			if len(headers["hold"]) > 0 {
+				stream.SendHeader(nil)
+				<-stream.Context().Done()
+			}
+			return nil
+		}, grpc.MaxConcurrentStreams(limit)))
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		for range limit + 76 {
+			stream, err := conn.NewStream(metadata.AppendToOutgoingContext(ctx, "hold", "1"), &desc, "/test/Call", annulus.OwnerOf("k"))
+			check(t, err)
+			check(t, stream.SendMsg(&annulusv1.Refused{}))
+		}
+		_, err := unary(ctx, conn, annulus.OwnerOf("k"))
+		check(t, err)
+		cancel()
+	}
 }
 
 func TestNoRetryStartsTooLateToBeAnswered(t *testing.T) {

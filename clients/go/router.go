@@ -26,7 +26,8 @@ const (
 // RouterConfig configures a [Router]. Values of zero or less select the defaults.
 type RouterConfig struct {
 	// MaxAttempts limits the attempts of one request. Default 8. A [Conn] does not count the earlier
-	// attempts that it could not send, so that a request outlasts its node's restart.
+	// attempts that it could not send or that a node refused as unavailable, so that a request outlasts its
+	// owner's restart.
 	MaxAttempts int
 	// Timeout limits a request whose context has no deadline. Default 5 s.
 	Timeout time.Duration
@@ -137,7 +138,7 @@ type retry struct {
 }
 
 func (r *retry) run(ctx context.Context, attempt func(context.Context, Target) error) error {
-	reserved, unsent := min(answerTime, timeLeft(ctx)/10), 0
+	reserved, unserved := min(answerTime, timeLeft(ctx)/10), 0
 	for attempts := 1; ; attempts++ {
 		target, alternatives := r.next()
 		err := r.try(ctx, attempt, target, alternatives)
@@ -154,14 +155,14 @@ func (r *retry) run(ctx context.Context, attempt func(context.Context, Target) e
 		if result == unknown {
 			r.uncertain = failure
 		}
-		if result == rejected && r.suspectsWatch(err, attempts-unsent) {
+		if result == rejected && r.suspectsWatch(err, attempts-unserved) {
 			r.router.client.requestRefresh(r.route.Table.Version())
 		}
-		if attempts-unsent >= r.router.config.MaxAttempts || result == unknown && !r.request.Idempotent {
+		if attempts-unserved >= r.router.config.MaxAttempts || result == unknown && !r.request.Idempotent {
 			return r.giveUp(failure, ctx.Err())
 		}
-		if errors.Is(err, errUnsent) {
-			unsent++
+		if errors.Is(err, errUnserved) {
+			unserved++
 		}
 		waiting, cancel := context.WithTimeout(ctx, timeLeft(ctx)-reserved)
 		r.wait(waiting, target, alternatives, err)

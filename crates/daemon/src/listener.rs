@@ -38,10 +38,15 @@ pub const MAX_METADATA_BYTES: usize = 16 << 10;
 /// The largest window that HTTP/2 allows. Unread streams then fill only their own windows, and never the
 /// connection's. h2 also derives its limit on unread small frames from this.
 pub const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
+/// The unread bytes of one stream, in either direction of a call to a node. A larger window would raise the
+/// throughput of one stream, and lower [`MAX_UNREAD_STREAMS`].
+pub const STREAM_WINDOW: u32 = 256 << 10;
+/// The streams of one connection whose windows can all be full of unread empty messages, of 5 bytes each. h2 counts
+/// 256 bytes of memory for such a frame, and closes the connection at half of its window, which bounds a flood.
+pub const MAX_UNREAD_STREAMS: usize = (CONNECTION_WINDOW / 2 / (STREAM_WINDOW / 5 * 256)) as usize;
 
 /// Concurrent calls on one connection. Further calls wait.
 const MAX_STREAMS: u32 = 2_000;
-const STREAM_WINDOW: u32 = 1 << 20;
 const _: () = assert!(MAX_STREAMS * STREAM_WINDOW < CONNECTION_WINDOW);
 /// h2 closes the connection for headers far above its limit. This one has room for a key of 64 KiB, so that such
 /// a call is decoded, and refused alone.

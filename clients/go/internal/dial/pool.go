@@ -11,8 +11,12 @@ import (
 // ErrClosed reports the use of a client after Close.
 var ErrClosed = errors.New("the client is closed")
 
-// maxCalls is below a node's limit on the concurrent calls of a connection, beyond which gRPC makes calls wait.
-const maxCalls = 1000
+const (
+	// maxCalls is below a node's limit on the concurrent calls of a connection, beyond which gRPC makes calls wait.
+	maxCalls = 1000
+	// uploadWeight keeps a connection's uploads below the 80 unread ones for which a node can close it.
+	uploadWeight = 16
+)
 
 // A Pool keeps one connection per endpoint. It replaces one that has gone silent or is full. Calls in flight
 // finish on a connection that was dropped.
@@ -28,18 +32,27 @@ type pooled struct {
 	conn    *grpc.ClientConn
 	created time.Time
 	silence *Silence
-	// references counts the calls in flight, plus one while the pool holds the connection.
+	// references counts the calls in flight by their weight, plus one while the pool holds the connection.
 	references int
 }
 
-func (c *pooled) release() {
-	if c.references--; c.references == 0 {
+func (c *pooled) release(weight int) {
+	if c.references -= weight; c.references == 0 {
 		c.conn.Close()
 	}
 }
 
 // Acquire returns the connection to an endpoint. Call release once, when the call has ended.
 func (p *Pool) Acquire(endpoint string) (conn *grpc.ClientConn, release func(), err error) {
+	return p.acquire(endpoint, 1)
+}
+
+// AcquireForUpload is Acquire for a call with a stream of requests.
+func (p *Pool) AcquireForUpload(endpoint string) (conn *grpc.ClientConn, release func(), err error) {
+	return p.acquire(endpoint, uploadWeight)
+}
+
+func (p *Pool) acquire(endpoint string, weight int) (conn *grpc.ClientConn, release func(), err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed {
@@ -48,7 +61,7 @@ func (p *Pool) Acquire(endpoint string) (conn *grpc.ClientConn, release func(), 
 	entry := p.open[endpoint]
 	if entry != nil && (entry.references > maxCalls || !entry.silence.Begin()) {
 		delete(p.open, endpoint)
-		entry.release()
+		entry.release(1)
 		entry = nil
 	}
 	if entry == nil {
@@ -65,11 +78,11 @@ func (p *Pool) Acquire(endpoint string) (conn *grpc.ClientConn, release func(), 
 		entry = &pooled{conn: conn, created: time.Now(), silence: silence, references: 1}
 		p.open[endpoint] = entry
 	}
-	entry.references++
+	entry.references += weight
 	return entry.conn, func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		entry.release()
+		entry.release(weight)
 	}, nil
 }
 
@@ -79,7 +92,7 @@ func (p *Pool) Drop(endpoint string, minAge time.Duration) {
 	defer p.mu.Unlock()
 	if entry := p.open[endpoint]; entry != nil && time.Since(entry.created) >= minAge {
 		delete(p.open, endpoint)
-		entry.release()
+		entry.release(1)
 	}
 }
 
@@ -90,7 +103,7 @@ func (p *Pool) Retain(endpoints map[string]bool) {
 	for endpoint, entry := range p.open {
 		if !endpoints[endpoint] {
 			delete(p.open, endpoint)
-			entry.release()
+			entry.release(1)
 		}
 	}
 }
