@@ -276,7 +276,7 @@ export interface CallOptions {
   reach?: 'owner' | 'any';
   /** Whether the request may be sent again after an unknown outcome. Default false. */
   repeatable?: boolean;
-  /** Default 8. */
+  /** Default 8. Earlier attempts that ended as `unavailable` do not count. */
   maxTries?: number;
 }
 

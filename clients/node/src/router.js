@@ -98,6 +98,8 @@ export class Router {
     let hinted;
     let awaitedEpoch = 0n;
     let uncertain = false;
+    /** These attempts do not count, so that a request outlasts its node's restart. */
+    let unserved = 0;
 
     for (let tries = 1; ; tries++) {
       const table = this.#client.table();
@@ -119,7 +121,8 @@ export class Router {
         const last = { nodeId, epoch, tries, uncertain };
         const destination = hinted ? undefined : destinationOf(error, table, member);
         if (destination || error.epoch > epoch) await this.#client.refresh(table);
-        if ((uncertain && !repeatable) || tries >= maxTries) throw new RouteError(error, last);
+        if ((uncertain && !repeatable) || tries - unserved >= maxTries) throw new RouteError(error, last);
+        if (error.kind === 'unavailable') unserved++;
 
         tried.add(nodeId);
         // With a destination, waiting would delay every request of a client that cannot reach the servers.

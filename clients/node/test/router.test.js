@@ -109,6 +109,12 @@ test('an unknown outcome is retried only if repeatable, and always reported', as
   await assert.rejects(trace(routerOf({ repeatable: true, maxTries: 2 }), ...errors), { kind: 'unknown', tries: 2 });
 });
 
+test("a call outlasts its node's restart, unless it has one attempt", async () => {
+  const errors = Array.from({ length: 4 }, () => new CallError('unavailable'));
+  assert.equal((await trace(routerOf({ maxTries: 2 }), ...errors)).length, 5);
+  await assert.rejects(trace(routerOf({ maxTries: 1 }), ...errors), { kind: 'unavailable', tries: 1 });
+});
+
 test('the deadline and application errors end a call', async () => {
   const sealed = () => Promise.reject(new CallError('sealed'));
   await assert.rejects(routerOf({ maxTries: 1e9 }).call('k', sealed, { timeoutMs: 30 }), { kind: 'sealed' });

@@ -135,6 +135,8 @@ class Router:
         ``ConnectionError``, it retries only if ``idempotent``. A gRPC error with the trailer
         ``annulus-refused`` counts as the refusal that it names. Other exceptions propagate.
         After ``Moved``, it tries the slot's destination, unless a newer snapshot has arrived.
+        Earlier attempts that ended in ``Unavailable`` or a refused connection do not count
+        toward ``max_attempts``.
 
         When it gives up, it raises ``OutcomeUnknown`` if any attempt may have been
         applied, and otherwise ``Unavailable``. The cause is the last attempt's error.
@@ -247,6 +249,8 @@ class _Call:
         self._tried: set[str] = set()
         self._hinted: list[Member] = []
         self._attempts, self._awaited = 0, 0
+        # These attempts do not count, so that a request outlasts its node's restart.
+        self._unserved = 0
         self._others: list[Member] = []
         self._unknown = False
 
@@ -281,16 +285,16 @@ class _Call:
         table, node_id = self._table, self._target.node.node_id
         assert table is not None
         self._error = error
+        is_unserved = isinstance(error, (Unavailable, ConnectionRefusedError))
         if not isinstance(error, (EpochMismatch, Sealed)):
-            self._unknown |= not isinstance(
-                error, (Unavailable, ConnectionRefusedError)
-            )
+            self._unknown |= not is_unserved
             self._policy.avoid_until[node_id] = time.monotonic() + _AVOID_FAILED_SECONDS
         self._attempts += 1
-        if self._attempts >= self._policy.max_attempts or (
+        if self._attempts - self._unserved >= self._policy.max_attempts or (
             self._unknown and not self._idempotent
         ):
             self._give_up()
+        self._unserved += is_unserved
 
         self._tried.add(node_id)
         self._hinted = []

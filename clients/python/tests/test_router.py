@@ -92,6 +92,12 @@ class Routing(unittest.TestCase):
             self.assertEqual(self.call(failure(refused=reason)), [("n0", 10, 1)] * 2)
         self.assertRaises(grpc.RpcError, self.call, failure())
 
+    def test_a_call_outlasts_its_nodes_restart_unless_it_has_one_attempt(self):
+        errors = [Unavailable, ConnectionRefusedError] * 2
+        self.assertEqual(len(self.call(*errors, timeout=30)), 5)
+        self.router = Router(self.client, max_attempts=1)
+        self.assertRaises(Unavailable, self.call, Unavailable)
+
     def test_no_retry_starts_too_late_to_be_answered(self):
         def refuse_late(target):
             time.sleep(max(0, target.timeout - 0.04))
