@@ -19,6 +19,7 @@
 //! implement it.
 
 use std::{
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -36,16 +37,18 @@ use crate::{
     deadline::Deadline,
     dial::Dial,
     error::Error,
-    router::{CallError, CallKind, Reach, Router, Target},
+    router::{CallError, CallKind, Reach, Router, Target, Unserved},
 };
 
 mod caller;
+mod fan_out;
 mod held;
 mod layer;
 #[doc(hidden)]
 pub mod node;
 mod ownership;
 mod pool;
+mod slots;
 
 pub use annulus_daemon::listener::server;
 pub use annulus_ring::forward::MAX_HOPS;
@@ -77,6 +80,12 @@ pub mod headers {
     /// Header of a request without a deadline: how long the caller waits for the response to begin, in the form of
     /// `grpc-timeout`. A node that holds the request must refuse it before then.
     pub const WAIT: &str = "annulus-wait";
+    /// In a request of [`RingChannel::ask_every_slot`](super::RingChannel::ask_every_slot): the slots to cover. In its
+    /// response: those that it covers. Four bytes name the first slot, big-endian. A bitmap of the slots from that one
+    /// on follows, with the lowest bit first.
+    pub const SLOTS: &str = "annulus-slots-bin";
+    /// Request header beside [`SLOTS`]: the ring's slot count, hash and seed, as in `256/xxh3-64/0`.
+    pub const NUMBERING: &str = "annulus-numbering";
     /// Rejection header: `stale`, `behind`, `sealed`, `not-owner` or `unavailable`. The request was not
     /// applied.
     pub const REFUSED: &str = "annulus-refused";
@@ -136,6 +145,7 @@ impl RouteBy {
 pub struct RingChannel {
     router: Router,
     pool: Pool,
+    scope: Option<Arc<fan_out::Scope>>,
 }
 
 const TIMEOUT: &str = "grpc-timeout";
@@ -143,6 +153,8 @@ const TIMEOUT: &str = "grpc-timeout";
 const MAX_CALLER_METADATA_BYTES: usize = MAX_METADATA_BYTES - (1 << 10);
 /// How long a request without a deadline waits for its response to begin.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How much earlier than its caller a node can reach a deadline, because each hop rounds it down to milliseconds.
+const TIMER_SLACK: Duration = Duration::from_millis(5);
 /// The most hops of a request that services pass on themselves.
 const MAX_PASSED_HOPS: u8 = 4;
 
@@ -159,10 +171,14 @@ impl RingChannel {
         Self {
             pool: Pool::new(router.client().node_dial(dial)),
             router,
+            scope: None,
         }
     }
 
     async fn route(self, mut request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+        if let Some(scope) = &self.scope {
+            scope.apply(&mut request);
+        }
         let RouteBy { key, kind } = request.extensions_mut().remove().ok_or_else(|| {
             Status::invalid_argument(
                 "the request has no routing key; add a RouteBy to its extensions",
@@ -218,6 +234,13 @@ impl RingChannel {
         let answer = sent.await?;
         if let Some(refused) = refusal(answer.headers()) {
             return Err(refused);
+        }
+        // A node's timer for the same deadline can fire first, and tonic reports that as a cancellation.
+        if Deadline::from(target.deadline).left() <= TIMER_SLACK
+            && Status::from_header_map(answer.headers())
+                .is_some_and(|status| status.code() == Code::Cancelled)
+        {
+            return Err(CallError::Unknown("the attempt timed out".into()));
         }
         // A node with a newer epoch forwarded the request. Refresh, so that the next one goes directly.
         if let Some(epoch) = epoch(answer.headers())
@@ -310,7 +333,7 @@ fn refusal(headers: &HeaderMap) -> Option<CallError> {
         },
         _ => {
             let status = Status::from_header_map(headers);
-            CallError::Unavailable(status.as_ref().map_or(word, Status::message).into())
+            Unserved::error(status.as_ref().map_or(word, Status::message))
         }
     })
 }

@@ -100,13 +100,14 @@ pub enum CallError {
     Failed(BoxError),
 }
 
-/// Why a [`RingChannel`](crate::grpc::RingChannel) could not send an attempt. It repeats such attempts until the
-/// deadline, so that a request outlasts its node's restart.
+/// Why a [`RingChannel`](crate::grpc::RingChannel) could not send an attempt, or a node refused it as unavailable, as
+/// one does that cannot forward it. The channel repeats such attempts until the deadline, so that a request outlasts
+/// its owner's restart.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-pub(crate) struct Unsent(BoxError);
+pub(crate) struct Unserved(BoxError);
 
-impl Unsent {
+impl Unserved {
     pub(crate) fn error(cause: impl Into<BoxError>) -> CallError {
         CallError::Unavailable(Box::new(Self(cause.into())))
     }
@@ -156,7 +157,7 @@ pub struct CallKind {
 pub struct RouterConfig {
     /// Maximum attempts per request. Default 8. Raise it for long deadlines, at the cost of more load on
     /// rejecting nodes. A [`RingChannel`](crate::grpc::RingChannel) does not count the earlier attempts that it
-    /// could not send.
+    /// could not send, or that a node refused as unavailable.
     pub max_tries: NonZeroU32,
     /// Initial and maximum backoff between attempts. Default 10 ms and 500 ms.
     pub pause: (Duration, Duration),

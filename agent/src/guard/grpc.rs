@@ -182,7 +182,11 @@ async fn pass_on(
     guard.count_forwarded();
     match hop.send(others, request).await {
         Ok(response) => Some(response),
-        Err(CallError::Unavailable(_)) => None,
+        // A redirect would use up the caller's attempts while the owner restarts.
+        Err(CallError::Unavailable(error)) => {
+            let message = format!("{} cannot forward to {}: {error}", view.node, owner.node_id);
+            Some(node::refusal(Reason::Unavailable, map.epoch(), None, &message).into_http())
+        }
         // A read can safely be retried. A write may have been applied, so its outcome is unknown.
         Err(error) => (intent == Intent::Write).then(|| {
             Status::unknown(format!("forwarded to {}: {error}", owner.node_id)).into_http()

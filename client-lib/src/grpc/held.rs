@@ -27,7 +27,7 @@ use tower::{Service, ServiceExt as _};
 use super::pool::Pool;
 use crate::{
     channels::Addressee,
-    router::{CallError, Unsent},
+    router::{CallError, Unserved},
 };
 
 /// The maximum request size. Larger requests are rejected before sending.
@@ -82,7 +82,7 @@ impl Held {
         self.call(channel).await
     }
 
-    /// Sends the request through `pool`. If it still waits for a connection at `deadline`, it is [`Unsent`].
+    /// Sends the request through `pool`. If it still waits for a connection at `deadline`, it is [`Unserved`].
     pub(super) async fn send_through(
         self,
         pool: &Pool,
@@ -104,7 +104,7 @@ impl Held {
         };
         sent.map_err(|error| match error {
             CallError::Unknown(cause) if !is_claimed.swap(true, Ordering::Relaxed) => {
-                Unsent::error(cause)
+                Unserved::error(cause)
             }
             error => error,
         })

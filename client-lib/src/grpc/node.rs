@@ -15,7 +15,11 @@ use tokio::time::Instant;
 use tonic::{Code, Status, body::Body, metadata::MetadataMap};
 
 use super::{MAX_HOPS, TIMEOUT, caller, headers, set_timeout};
-pub use super::{caller::authenticate, pool::Pool};
+pub use super::{
+    caller::authenticate,
+    pool::Pool,
+    slots::{Numbering, covering},
+};
 use crate::{Addressee, CallError, Deadline};
 
 /// The error reason of a request that reached the wrong party and did not run.

@@ -7,19 +7,20 @@ use std::{
     time::Duration,
 };
 
+use annulus_daemon::listener::{MAX_UNREAD_STREAMS, STREAM_WINDOW};
 use annulus_ring::Endpoint;
 use annulus_security::KeptChannel;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use tokio::time::Instant;
-use tonic::{Code, Status, body::Body};
+use tonic::{Status, body::Body};
 use tower::ServiceExt as _;
 
 use crate::{
     channels::{Addressee, MAX_CHANNELS},
     dial::{Dial, DialError},
     explain::never_sent,
-    router::{CallError, Unsent},
+    router::{CallError, Unserved},
 };
 
 /// The most streams of one method that a channel or a forwarding node keeps open to one node. Further calls of
@@ -28,9 +29,7 @@ pub const MAX_OPEN_STREAMS: usize = 2_048;
 
 /// Below the 100 concurrent calls that every HTTP/2 server should allow.
 const CALLS_PER_CONNECTION: usize = 64;
-/// h2 charges up to 256 bytes for each unread frame, and closes the connection at 1 GiB. A connection's streams
-/// stay below that even if this window fills with empty messages of 5 bytes.
-const STREAM_WINDOW: u32 = 256 << 10;
+const _: () = assert!(CALLS_PER_CONNECTION <= MAX_UNREAD_STREAMS);
 /// Beyond this, a node's connections carry more than [`CALLS_PER_CONNECTION`] each.
 const MAX_CONNECTIONS: usize = 64;
 /// How long a node's additional connections outlive their last use.
@@ -94,14 +93,14 @@ impl Pool {
         let addressed = addressee.label(KeptChannel::clone(&channel));
         let response = match addressed.oneshot(request).await {
             Ok(response) => response,
-            Err(error) if never_sent(&error) => return Err(Unsent::error(error)),
+            Err(error) if never_sent(&error) => return Err(Unserved::error(error)),
             Err(error) => return Err(CallError::Unknown(error.into())),
         };
         let open = (channel, self.open_stream(endpoint, method));
         Ok(response.map(|body| {
             Body::new(body.map_err(move |status| {
                 let _until_dropped = &open;
-                interrupted(status)
+                interrupted(&status)
             }))
         }))
     }
@@ -162,13 +161,8 @@ impl Pool {
     }
 }
 
-/// The status of a response that broke off. tonic reports some resets as `UNAVAILABLE`, which would claim that
-/// the call was not applied.
-fn interrupted(status: Status) -> Status {
-    match status.code() {
-        Code::Unavailable => {
-            Status::unknown(format!("the response broke off: {}", status.message()))
-        }
-        _ => status,
-    }
+/// The status of a response that broke off. tonic derives its code from the kind of reset, and `UNAVAILABLE` would claim
+/// that the call was not applied. A handler's own status arrives in the trailers instead.
+fn interrupted(status: &Status) -> Status {
+    Status::unknown(format!("the response broke off: {}", status.message()))
 }

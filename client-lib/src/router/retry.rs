@@ -10,7 +10,7 @@ use annulus_util::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    AttemptError, CallError, CallKind, Choice, Reach, Router, Stamp, Target, Unsent,
+    AttemptError, CallError, CallKind, Choice, Reach, Router, Stamp, Target, Unserved,
     forward::Forward,
 };
 use crate::{
@@ -33,8 +33,8 @@ pub(super) struct RetryState<'a> {
     pub(super) tries: u32,
     /// Attempts skipped because the retry budget was exhausted.
     skipped: u32,
-    /// Attempts that were [`Unsent`].
-    unsent: u32,
+    /// Attempts that were [`Unserved`].
+    unserved: u32,
     /// Nodes tried since the last backoff or refresh.
     asked: Vec<NodeId>,
     waited: Epoch,
@@ -59,7 +59,7 @@ impl<'a> RetryState<'a> {
             backoff: Backoff::new(first, largest),
             tries: 0,
             skipped: 0,
-            unsent: 0,
+            unserved: 0,
             asked: Vec::new(),
             waited: Epoch(0),
             rejected_at: None,
@@ -71,7 +71,7 @@ impl<'a> RetryState<'a> {
 
     /// The attempts that count toward the limit.
     fn counted(&self) -> u32 {
-        self.tries + self.skipped - self.unsent
+        self.tries + self.skipped - self.unserved
     }
 
     /// The time in which a retry may still start.
@@ -263,9 +263,9 @@ impl<'a> RetryState<'a> {
             | Answer::Sealed
             | Answer::Failed => false,
         };
-        let is_unsent = matches!(&error, CallError::Unavailable(cause) if cause.is::<Unsent>());
-        self.unsent += u32::from(is_unsent);
-        if is_charged && !self.may_try_again(target.stamp.epoch, is_unsent).await {
+        let is_unserved = matches!(&error, CallError::Unavailable(cause) if cause.is::<Unserved>());
+        self.unserved += u32::from(is_unserved);
+        if is_charged && !self.may_try_again(target.stamp.epoch, is_unserved).await {
             next = Next::GiveUp;
         }
         tracing::debug!(node = %target.node_id, epoch = %target.stamp.epoch, tries = self.tries,
@@ -325,10 +325,10 @@ impl<'a> RetryState<'a> {
 
     /// Waits until the budget allows a retry or a newer epoch arrives. Returns false if the skipped
     /// attempts reach `max_tries` or time runs out.
-    async fn may_try_again(&mut self, asked: Epoch, is_unsent: bool) -> bool {
+    async fn may_try_again(&mut self, asked: Epoch, is_unserved: bool) -> bool {
         let client = &self.router.client;
         while !self.router.may_try_again() {
-            self.skipped += u32::from(!is_unsent);
+            self.skipped += u32::from(!is_unserved);
             let pause = client.random().up_to(self.backoff.next_ceiling());
             let most = self.router.config.max_tries.get();
             if self.counted() >= most || self.left() <= pause {

@@ -40,9 +40,9 @@ use tower::{ServiceExt as _, service_fn};
 
 use crate::layer::{CLOSED, Handler, code, echo, header};
 
-const LIMIT: Duration = Duration::from_secs(30);
+pub const LIMIT: Duration = Duration::from_secs(30);
 /// A gRPC message of no bytes.
-const MESSAGE: Bytes = Bytes::from_static(&[0; 5]);
+pub const MESSAGE: Bytes = Bytes::from_static(&[0; 5]);
 
 struct Fixed(SlotRecord, watch::Sender<()>);
 
@@ -56,7 +56,7 @@ impl Ownership for Fixed {
     }
 }
 
-fn ring(owner: &str) -> TestRing {
+pub fn ring(owner: &str) -> TestRing {
     TestRing::new([TestMember::new("owner").endpoint(owner)])
 }
 
@@ -74,13 +74,13 @@ async fn listen() -> (TcpIncoming, String) {
     )
 }
 
-async fn owner(handler: Handler) -> String {
+pub async fn owner(handler: Handler) -> String {
     let (incoming, address) = listen().await;
     tokio::spawn(server().add_service(handler).serve_with_incoming(incoming));
     address
 }
 
-async fn forwarder(owner: &str) -> String {
+pub async fn forwarder(owner: &str) -> String {
     let (incoming, address) = listen().await;
     let service = layer("forwarder", owner, CLOSED).wrap(echo("forwarder"));
     tokio::spawn(server().add_service(service).serve_with_incoming(incoming));
@@ -120,7 +120,7 @@ fn channel_over(mut pipes: Vec<DuplexStream>) -> RingChannel {
     RingChannel::with_dial(router, dial)
 }
 
-fn routed(method: &str, key: impl Into<Bytes>) -> Request<Body> {
+pub fn routed(method: &str, key: impl Into<Bytes>) -> Request<Body> {
     Request::post(format!("/test.Service/{method}"))
         .extension(RouteBy::owner_of(key))
         .body(Body::new(Full::new(MESSAGE)))
@@ -146,7 +146,7 @@ fn open_response() -> Response<Body> {
     Response::new(Body::new(axum::body::Body::from_stream(messages)))
 }
 
-struct Empty;
+pub struct Empty;
 
 impl Decoder for Empty {
     type Item = ();
@@ -315,6 +315,76 @@ async fn a_call_outlasts_its_nodes_restart() {
             .serve_with_incoming(incoming),
     );
     assert_eq!(header(&call.await.unwrap().unwrap(), "served-by"), "owner");
+}
+
+#[tokio::test]
+async fn a_forwarded_call_outlasts_its_owners_restart() {
+    let address = annulus_test_support::ports::free_endpoint();
+    let config = RouterConfig {
+        pause: (Duration::from_millis(1), Duration::from_millis(2)),
+        ..RouterConfig::default()
+    };
+    let router = Router::new(ring(&forwarder(&address).await).client(), config);
+    let call = tokio::spawn(RingChannel::new(router.clone()).oneshot(routed("Call", "k")));
+    while router.stats().tries < 20 && !call.is_finished() {
+        sleep(Duration::from_millis(1)).await;
+    }
+    let incoming = TcpIncoming::from(TcpListener::bind(&address).await.unwrap());
+    tokio::spawn(
+        server()
+            .add_service(echo("owner"))
+            .serve_with_incoming(incoming),
+    );
+    assert_eq!(header(&call.await.unwrap().unwrap(), "served-by"), "owner");
+}
+
+/// Opens uploads that the node never reads, fills their windows with `frame`, and then makes another call. Returns the
+/// bytes that the node accepted for each.
+async fn call_beside_unread_uploads(uploads: usize, frame: Bytes) -> usize {
+    let (near, far) = duplex(1 << 20);
+    let holding = Handler(Arc::new(|request| {
+        Box::pin(async move {
+            if request.headers()[headers::KEY] == "held" {
+                pending::<()>().await;
+            }
+            Response::default()
+        })
+    }));
+    let incoming = stream::iter([io::Result::Ok(far)]).chain(stream::pending());
+    tokio::spawn(server().add_service(holding).serve_with_incoming(incoming));
+    let (mut sender, _connection) = connect(near).await;
+    let (mut open, mut sent) = (Vec::new(), 0);
+    for _ in 0..uploads {
+        let (response, mut body) = sender.send_request(raw("held"), false).unwrap();
+        sent = 0;
+        loop {
+            body.reserve_capacity(1 << 20);
+            // The clock is paused, so this ends when the connection is idle.
+            sleep(Duration::from_millis(1)).await;
+            let frames = body.capacity() / frame.len();
+            if frames == 0 {
+                break;
+            }
+            (0..frames).for_each(|_| body.send_data(frame.clone(), false).unwrap());
+            sent += frames * frame.len();
+        }
+        open.push((response, body));
+    }
+    let (response, _) = sender.send_request(raw("aw"), true).unwrap();
+    response.await.unwrap();
+    sent
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unread_upload_holds_too_few_messages_to_close_a_pooled_connection() {
+    let accepted = call_beside_unread_uploads(1, vec![0; 1 << 10].into()).await;
+    assert!((1..=(1 << 30) / 64).contains(&(accepted / MESSAGE.len() * 256)));
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long(cluster): sends three million frames"]
+async fn unread_uploads_of_empty_messages_leave_their_connection_open() {
+    call_beside_unread_uploads(64, MESSAGE).await;
 }
 
 #[tokio::test(start_paused = true)]

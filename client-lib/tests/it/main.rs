@@ -16,6 +16,7 @@ mod isolation;
 mod layer;
 mod metrics;
 mod offline;
+mod outcomes;
 mod panics;
 mod readme;
 mod router;
