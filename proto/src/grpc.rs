@@ -16,7 +16,7 @@ use crate::v1;
 #[cfg(feature = "server")]
 mod server;
 #[cfg(feature = "server")]
-pub use server::{DESCRIPTORS, standard};
+pub use server::{DESCRIPTORS, add_reflection, standard};
 
 /// With this request header, a tonic client gets `google.rpc.Status` details as other clients do.
 pub const STANDARD_ERRORS: &str = "annulus-standard-errors";

@@ -8,12 +8,16 @@
 //! # }
 //! ```
 
-use std::{collections::BTreeMap, ops::ControlFlow, thread};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+    thread,
+};
 
-use annulus_ring::Slot;
+use annulus_ring::{HashName, Slot};
 use bytes::Bytes;
 
-use crate::{BoxError, Change, Storage, storage::printable};
+use crate::{BoxError, Change, Storage, records::Hashing, storage::printable, wire};
 
 /// Neighbors, and slots that a narrow or little-endian prefix would confuse.
 const SLOTS: [Slot; 5] = [
@@ -40,8 +44,20 @@ const KEYS: [&[u8]; 12] = [
 ];
 /// More than the pages in which storages tend to read.
 const MANY_ROWS: u64 = 2_500;
+/// Enough for some slot to have several rows.
+const MIN_KEYS: usize = 10;
+/// How many of a slot's keys a scan begins at.
+const STARTS: usize = 20;
 
 type Rows = BTreeMap<Bytes, Bytes>;
+
+/// The rows that a check writes.
+struct Sample<'a> {
+    keys: BTreeMap<Slot, BTreeSet<Bytes>>,
+    /// Keys without a row, at which scans also begin.
+    gaps: &'a [&'a [u8]],
+    value: &'a (dyn Fn(&[u8], u64) -> Bytes + Sync),
+}
 
 /// The first rule that a storage breaks.
 #[derive(Debug, thiserror::Error)]
@@ -58,13 +74,73 @@ pub struct Violation {
 /// durable writes, and leaves its rows behind. It cannot cut the power, so it does not notice a missing sync.
 ///
 /// `open` opens the same storage each time, which must be empty at first. `value` returns a value that the
-/// storage accepts, and a different one for each number.
+/// storage accepts, and a different one for each number. The keys are arbitrary bytes. If your storage treats its
+/// own keys differently, as by keeping them in tables, use [`check_keys`].
 ///
 /// # Errors
 /// The first [`Violation`].
 pub fn check<S: Storage>(
-    mut open: impl FnMut() -> Result<S, BoxError>,
+    open: impl FnMut() -> Result<S, BoxError>,
     value: impl Fn(u64) -> Bytes + Sync,
+) -> Result<(), Violation> {
+    let mut keys =
+        BTreeMap::from(SLOTS.map(|slot| (slot, BTreeSet::from(KEYS.map(Bytes::from_static)))));
+    let many = (0..MANY_ROWS).map(|number| Bytes::from(number.to_string()));
+    keys.entry(SLOTS[1]).or_default().extend(many);
+    let sample = Sample {
+        keys,
+        gaps: &[b"B", b"absent", &[0xff; 200]],
+        value: &|_, number| value(number),
+    };
+    check_sample(open, &sample)
+}
+
+/// As [`check`], with your own keys, so that it reaches the tables that your service uses.
+///
+/// Give at least 10 keys, of every kind that the service stores. Thousands also test a scan that reads in pages. Each
+/// is stored in one slot, and keys with the same `{tag}` in the same. `value` returns a valid value for a key, and a
+/// different one for each number.
+///
+/// # Errors
+/// The first [`Violation`].
+pub fn check_keys<S: Storage>(
+    open: impl FnMut() -> Result<S, BoxError>,
+    keys: impl IntoIterator<Item: Into<Bytes>>,
+    value: impl Fn(&[u8], u64) -> Bytes + Sync,
+) -> Result<(), Violation> {
+    let invalid = |found: String| Violation {
+        rule: "the check gets enough keys",
+        found: found.into(),
+    };
+    let keys: BTreeSet<Bytes> = keys.into_iter().map(Into::into).collect();
+    if keys.len() < MIN_KEYS {
+        let found = keys.len();
+        return Err(invalid(format!(
+            "{found} distinct keys, expected at least {MIN_KEYS}"
+        )));
+    }
+    let hashing = Hashing::new(wire::Layout {
+        slot_bits: 8,
+        hash: HashName::default().to_string(),
+        seed: 0,
+        hash_tags: true,
+    });
+    let hashing = hashing.map_err(invalid)?;
+    let mut sample = Sample {
+        keys: BTreeMap::new(),
+        gaps: &[],
+        value: &value,
+    };
+    for key in keys {
+        let slot = SLOTS[hashing.slot(&key).index() % SLOTS.len()];
+        sample.keys.entry(slot).or_default().insert(key);
+    }
+    check_sample(open, &sample)
+}
+
+fn check_sample<S: Storage>(
+    mut open: impl FnMut() -> Result<S, BoxError>,
+    sample: &Sample<'_>,
 ) -> Result<(), Violation> {
     let rule =
         |rule, result: Result<(), BoxError>| result.map_err(|found| Violation { rule, found });
@@ -82,20 +158,20 @@ pub fn check<S: Storage>(
     rule("a new storage has no rows and no records", model.compare())?;
     rule(
         "a scan returns its slot's rows in byte order",
-        model.insert(&value),
+        model.insert(sample),
     )?;
     rule(
         "a scan begins at its key, and stops when asked",
-        model.seek(),
+        model.seek(sample),
     )?;
-    rule("a batch replaces and deletes rows", model.change(&value))?;
+    rule("a batch replaces and deletes rows", model.change(sample))?;
     rule(
         "records are replaced whole, and are not rows",
         model.save_records(),
     )?;
     rule(
         "concurrent scans see every completed write",
-        model.overlap(&value),
+        model.overlap(sample),
     )?;
     let Model {
         storage,
@@ -203,42 +279,49 @@ impl<S: Storage> Model<S> {
         Ok(())
     }
 
-    fn insert(&mut self, value: impl Fn(u64) -> Bytes) -> Result<(), BoxError> {
-        let mut values = (0..).map(|number| Some(value(number)));
-        for slot in SLOTS {
-            let keys = KEYS.map(Bytes::from_static).into_iter();
-            self.apply(slot, keys.zip(&mut values).collect())?;
+    fn insert(&mut self, sample: &Sample<'_>) -> Result<(), BoxError> {
+        let mut numbers = 0..;
+        for (slot, keys) in &sample.keys {
+            let rows = keys.iter().zip(&mut numbers);
+            let rows = rows.map(|(key, number)| (key.clone(), Some((sample.value)(key, number))));
+            self.apply(*slot, rows.collect())?;
         }
-        let keys = (0..MANY_ROWS).map(|number| Bytes::from(number.to_string()));
-        self.apply(SLOTS[1], keys.zip(&mut values).collect())?;
         self.compare()
     }
 
-    fn seek(&self) -> Result<(), BoxError> {
-        let beyond_all = [0xff; 200];
-        for slot in SLOTS {
-            for from in KEYS
-                .into_iter()
-                .chain([b"B".as_slice(), b"1000", &beyond_all])
+    fn seek(&self, sample: &Sample<'_>) -> Result<(), BoxError> {
+        for (slot, keys) in &sample.keys {
+            let spread = keys.iter().step_by(keys.len().div_ceil(STARTS));
+            for from in spread
+                .map(|key| &key[..])
+                .chain(sample.gaps.iter().copied())
             {
-                self.compare_scan(slot, from, 1)?;
-                self.compare_scan(slot, from, 20)?;
+                self.compare_scan(*slot, from, 1)?;
+                self.compare_scan(*slot, from, 20)?;
             }
         }
         Ok(())
     }
 
-    fn change(&mut self, value: impl Fn(u64) -> Bytes) -> Result<(), BoxError> {
-        let keys = KEYS
-            .into_iter()
-            .chain([b"absent".as_slice()])
-            .map(Bytes::from_static);
-        let values = (2 * MANY_ROWS..).map(|number| (number % 2 == 1).then(|| value(number)));
-        self.apply(SLOTS[2], keys.zip(values).collect())?;
-        self.apply(
-            SLOTS[0],
-            KEYS.map(|key| (Bytes::from_static(key), None)).into(),
-        )?;
+    /// Deletes every other row and replaces the rest. Then it swaps the two halves, and empties one slot, which also
+    /// deletes absent rows.
+    fn change(&mut self, sample: &Sample<'_>) -> Result<(), BoxError> {
+        let mut number = sample.keys.values().map(|keys| keys.len() as u64).sum();
+        for half in 0..2 {
+            for (slot, keys) in &sample.keys {
+                let changes = keys.iter().enumerate().map(|(position, key)| {
+                    number += 1;
+                    let value = (position % 2 == half).then(|| (sample.value)(key, number));
+                    (key.clone(), value)
+                });
+                self.apply(*slot, changes.collect())?;
+            }
+            self.compare()?;
+            self.seek(sample)?;
+        }
+        if let Some((slot, keys)) = sample.keys.first_key_value() {
+            self.apply(*slot, keys.iter().map(|key| (key.clone(), None)).collect())?;
+        }
         self.compare()
     }
 
@@ -253,14 +336,15 @@ impl<S: Storage> Model<S> {
         Ok(())
     }
 
-    fn overlap(&mut self, value: impl Fn(u64) -> Bytes + Sync) -> Result<(), BoxError> {
+    fn overlap(&mut self, sample: &Sample<'_>) -> Result<(), BoxError> {
         const ROUNDS: u64 = 30;
-        let (storage, slot) = (&self.storage, SLOTS[3]);
-        let write = |key: &Bytes| -> Result<(), BoxError> {
+        const WRITERS: usize = 4;
+        let storage = &self.storage;
+        let write = |slot: Slot, key: &Bytes| -> Result<(), BoxError> {
             for number in 0..ROUNDS {
-                let row = (key.clone(), value(number));
+                let row = (key.clone(), (sample.value)(key, number));
                 storage.apply(slot, &[(row.0.clone(), Some(row.1.clone()))])?;
-                if !scan(storage, slot, &[], usize::MAX)?.contains(&row) {
+                if !scan(storage, slot, &[], WRITERS)?.contains(&row) {
                     return Err(
                         format!("slot {slot} lacks the last write of {}", printable(key)).into(),
                     );
@@ -268,15 +352,24 @@ impl<S: Storage> Model<S> {
             }
             Ok(())
         };
-        let keys = ["w1", "w2", "w3", "w4"].map(Bytes::from);
+        let rows = sample.keys.iter();
+        let rows = rows.flat_map(|(slot, keys)| keys.iter().map(move |key| (*slot, key)));
+        let rows: Vec<(Slot, &Bytes)> = rows.take(WRITERS).collect();
         thread::scope(|scope| {
-            let writers = keys.each_ref().map(|key| scope.spawn(|| write(key)));
-            let results =
-                writers.map(|writer| writer.join().unwrap_or_else(|_| Err("it panicked".into())));
-            results.into_iter().collect::<Result<(), BoxError>>()
+            let spawn = |(slot, key)| scope.spawn(move || write(slot, key));
+            let writers: Vec<_> = rows.iter().copied().map(spawn).collect();
+            let results: Vec<_> = writers.into_iter().map(|writer| writer.join()).collect();
+            results
+                .into_iter()
+                .try_for_each(|result| result.unwrap_or_else(|_| Err("it panicked".into())))
         })?;
-        let written = keys.map(|key| (key, value(ROUNDS - 1)));
-        self.slots.entry(slot).or_default().extend(written);
+        for (slot, key) in rows {
+            let value = (sample.value)(key, ROUNDS - 1);
+            self.slots
+                .entry(slot)
+                .or_default()
+                .insert(key.clone(), value);
+        }
         self.compare()
     }
 }

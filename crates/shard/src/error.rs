@@ -23,6 +23,9 @@ pub enum StartError {
     /// The storage or the certificate belongs to another ring or node.
     #[error("{0}")]
     Identity(String),
+    /// The descriptors for reflection are invalid.
+    #[error("cannot serve reflection; pass `reflect` an encoded FileDescriptorSet: {0}")]
+    Descriptors(#[source] BoxError),
     /// The listener failed.
     #[error("cannot serve: {0}")]
     Listen(#[source] io::Error),

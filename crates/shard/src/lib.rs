@@ -17,13 +17,14 @@
 //! ```
 //!
 //! `annulus mover` performs the moves. To do that in your own program, give a [`ShardMover`] to
-//! [`mover::Mover`]. [`conformance`] tests a storage.
+//! [`mover::Mover`]. [`conformance`] tests a storage, and [`testing`] moves a service between two nodes.
 //!
 //! ```text
 //!   mover --Step--> target --Read--> source <--read, write-- handlers <-- layer <-- clients
 //! ```
 
 pub mod conformance;
+pub mod testing;
 
 mod config;
 mod driver;

@@ -5,7 +5,10 @@ use std::{
     sync::Arc,
 };
 
-use annulus_client::{RingSnapshot, grpc::SlotRecord};
+use annulus_client::{
+    RingSnapshot,
+    grpc::{SlotRecord, node::Numbering},
+};
 use annulus_mover::{TaskError, Token};
 use annulus_ring::{
     Epoch, Generation, HashName, Layout, Lookup, Replication, Slot, SlotTable, slots::SLOT_BITS,
@@ -63,7 +66,7 @@ impl Hashing {
         1 << self.settings.slot_bits
     }
 
-    fn slot(&self, key: &[u8]) -> Slot {
+    pub(crate) fn slot(&self, key: &[u8]) -> Slot {
         // `new` has checked the range.
         Slot::of(self.layout.hash_key(key), self.settings.slot_bits as u8)
     }
@@ -72,6 +75,15 @@ impl Hashing {
 impl Records {
     pub(crate) fn slot_of(&self, key: &[u8]) -> Option<Slot> {
         Some(self.hashing.as_ref()?.slot(key))
+    }
+
+    pub(crate) fn numbering(&self) -> Option<Numbering> {
+        let hashing = self.identity.as_ref().and(self.hashing.as_ref())?;
+        Some(Numbering {
+            slot_count: hashing.slot_count(),
+            hash: hashing.layout.hash,
+            seed: hashing.layout.seed,
+        })
     }
 
     /// Fails if a row of `slot` has the key of another slot. It would not move with the requests for that key.

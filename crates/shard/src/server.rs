@@ -1,4 +1,4 @@
-//! A node's listener: the user's services behind the layer, the `Shard` service, TLS, probes and metrics.
+//! A node's listener: the user's services behind the layer, the `Shard` service, TLS, reflection, probes and metrics.
 
 use std::{
     convert::Infallible,
@@ -12,6 +12,7 @@ use annulus_client::{
     grpc::{ForwardLayer, headers, node::key},
 };
 use annulus_daemon::Health;
+use annulus_proto::grpc::add_reflection;
 use annulus_security::{Gate, Limits, Mode};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -43,6 +44,7 @@ pub struct Server {
     layer: ForwardLayer,
     routes: RoutesBuilder,
     services: Vec<&'static str>,
+    descriptors: Vec<&'static [u8]>,
     metrics: Option<TcpListener>,
 }
 
@@ -53,6 +55,7 @@ impl Server {
             layer,
             routes: RoutesBuilder::default(),
             services: Vec::new(),
+            descriptors: Vec::new(),
             metrics: None,
         }
     }
@@ -73,6 +76,13 @@ impl Server {
         self
     }
 
+    /// Lets gRPC reflection describe your services, and not only list them. `descriptors` is an encoded
+    /// `FileDescriptorSet`, as tonic's build writes one.
+    pub fn reflect(mut self, descriptors: &'static [u8]) -> Self {
+        self.descriptors.push(descriptors);
+        self
+    }
+
     /// Also serves `/metrics`, `/livez` and `/readyz` on `listener`, without TLS.
     pub fn metrics(mut self, listener: TcpListener) -> Self {
         self.metrics = Some(listener);
@@ -82,8 +92,8 @@ impl Server {
     /// Serves until `stop` resolves, and then gives open calls 3 s.
     ///
     /// # Errors
-    /// [`StartError::Insecure`] at once if `listener` is open to other hosts without TLS, and
-    /// [`StartError::Listen`] if a listener fails.
+    /// [`StartError::Insecure`] at once if `listener` is open to other hosts without TLS, [`StartError::Descriptors`]
+    /// for an invalid argument of [`Self::reflect`], and [`StartError::Listen`] if a listener fails.
     pub async fn serve(
         mut self,
         listener: TcpListener,
@@ -113,7 +123,10 @@ impl Server {
         self.routes
             .add_service(ShardServer::new(node::Service(Arc::clone(&self.node))));
 
-        let routes = gate.routes_with(self.routes.routes(), &self.services);
+        let listed = [&self.services[..], &[annulus_daemon::HEALTH_SERVICE]].concat();
+        let routes = add_reflection(self.routes.routes(), &listed, &self.descriptors);
+        let routes = routes.map_err(|error| StartError::Descriptors(error.into()))?;
+        let routes = gate.routes_with(routes, &self.services);
         let incoming = gate.incoming(annulus_daemon::listener::sockets(listener));
         let serving = annulus_daemon::listener::serve(routes, incoming, stopping.clone());
         let stopped = async {

@@ -5,12 +5,16 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use annulus_client::{Client, Dial, grpc::ForwardLayer};
+use annulus_client::{
+    Client, Dial,
+    grpc::{ForwardLayer, node::covering},
+};
 use annulus_ring::Slot;
 use annulus_security::Role;
 use bytes::Bytes;
 use prometheus_client::registry::Registry;
 use tokio::{sync::oneshot, task::spawn_blocking};
+use tonic::{Response, Status, metadata::MetadataMap};
 
 use crate::{
     BoxError, Config, Error, Server, StartError, Storage,
@@ -130,6 +134,42 @@ impl<S: Storage> Shard<S> {
         read: impl FnOnce(&S, Slot) -> Result<T, BoxError> + Send + 'static,
     ) -> Result<T, Error> {
         self.run(self.node.admit_read(slot).await?, read).await
+    }
+
+    /// Answers a call of [`RingChannel::ask_every_slot`](annulus_client::grpc::RingChannel::ask_every_slot), whose
+    /// metadata is `request`. Runs `read` for each of the call's slots that this node serves, one after another.
+    ///
+    /// The response has their results, and its metadata tells the caller which slots to ask elsewhere. Turn it into
+    /// your own with [`Response::map`].
+    ///
+    /// # Errors
+    /// An [`Error`], or `INVALID_ARGUMENT` for any other call.
+    pub async fn read_slots<T: Send + 'static>(
+        &self,
+        request: &MetadataMap,
+        read: impl Fn(&S, Slot) -> Result<T, BoxError> + Send + Sync + 'static,
+    ) -> Result<Response<Vec<T>>, Status> {
+        let numbering = self.node.records().numbering().ok_or(Error::NotServed)?;
+        let (read, mut covered, mut results) = (Arc::new(read), Vec::new(), Vec::new());
+        for slot in numbering.asked_slots(request)? {
+            // The call is routed by its first slot, so a refusal of that one makes the router try again.
+            let is_optional = !covered.is_empty();
+            if is_optional && !self.node.live().serves(slot) {
+                continue;
+            }
+            let read = Arc::clone(&read);
+            match self
+                .read_slot(slot, move |storage, slot| read(storage, slot))
+                .await
+            {
+                Ok(result) => results.push(result),
+                Err(Error::NotServed | Error::WrongRoute { .. }) if is_optional => continue,
+                Err(Error::Overloaded) if is_optional => break,
+                Err(error) => return Err(error.into()),
+            }
+            covered.push(slot);
+        }
+        Ok(covering(&covered, results))
     }
 
     async fn run<T: Send + 'static>(

@@ -34,6 +34,29 @@ const MAX_LEGACY_HEADERS: usize = 16_000;
 /// If one of `extra_descriptors` is not an encoded `FileDescriptorSet`.
 #[must_use]
 pub fn standard(routes: Routes, services: &[&str], extra_descriptors: &[&'static [u8]]) -> Routes {
+    add_reflection(routes, services, extra_descriptors)
+        .expect("valid descriptors")
+        .into_axum_router()
+        .layer(from_fn(convert_errors))
+        .into()
+}
+
+/// The reflection of [`standard`] alone. Adds nothing if `services` has reflection of its own.
+///
+/// # Errors
+/// If one of `extra_descriptors` is not an encoded `FileDescriptorSet`.
+pub fn add_reflection(
+    routes: Routes,
+    services: &[&str],
+    extra_descriptors: &[&'static [u8]],
+) -> Result<Routes, tonic_reflection::server::Error> {
+    let names = [
+        pb::v1::server_reflection_server::SERVICE_NAME,
+        pb::v1alpha::server_reflection_server::SERVICE_NAME,
+    ];
+    if services.iter().any(|service| names.contains(service)) {
+        return Ok(routes);
+    }
     let reflection = || {
         let built_in = [
             DESCRIPTORS,
@@ -42,8 +65,7 @@ pub fn standard(routes: Routes, services: &[&str], extra_descriptors: &[&'static
             tonic_health::pb::FILE_DESCRIPTOR_SET,
             pb::v1::FILE_DESCRIPTOR_SET,
         ];
-        let mut builder =
-            Builder::configure().with_service_name(pb::v1::server_reflection_server::SERVICE_NAME);
+        let mut builder = Builder::configure().with_service_name(names[0]);
         for set in built_in.iter().chain(extra_descriptors) {
             builder = builder.register_encoded_file_descriptor_set(set);
         }
@@ -52,12 +74,9 @@ pub fn standard(routes: Routes, services: &[&str], extra_descriptors: &[&'static
             .copied()
             .fold(builder, Builder::with_service_name)
     };
-    routes
-        .add_service(reflection().build_v1().expect("valid descriptors"))
-        .add_service(reflection().build_v1alpha().expect("valid descriptors"))
-        .into_axum_router()
-        .layer(from_fn(convert_errors))
-        .into()
+    Ok(routes
+        .add_service(reflection().build_v1()?)
+        .add_service(reflection().build_v1alpha()?))
 }
 
 async fn convert_errors(request: Request, next: Next) -> Response {

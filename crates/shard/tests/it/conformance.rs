@@ -2,7 +2,10 @@
 
 use std::ops::ControlFlow;
 
-use annulus_shard::{BoxError, Bytes, Change, Slot, Storage, Visitor, conformance::check};
+use annulus_shard::{
+    BoxError, Bytes, Change, Slot, Storage, Visitor,
+    conformance::{check, check_keys},
+};
 
 use crate::memory::Memory;
 
@@ -16,6 +19,8 @@ enum Flaw {
     KeepsDeletedRows,
     TruncatesRecords,
     ForgetsAtRestart,
+    /// Only in the table of the service's own keys.
+    KeepsDeletedAccounts,
 }
 
 struct Flawed(Memory, Flaw);
@@ -52,6 +57,9 @@ impl Storage for Flawed {
     fn apply(&self, slot: Slot, changes: &[Change]) -> Result<(), BoxError> {
         let mut changes = changes.to_vec();
         changes.retain(|(_, value)| value.is_some() || self.1 != Flaw::KeepsDeletedRows);
+        changes.retain(|(key, value)| {
+            value.is_some() || self.1 != Flaw::KeepsDeletedAccounts || !key.ends_with(b"account")
+        });
         self.0.apply(self.slot(slot), &changes)
     }
 
@@ -114,4 +122,22 @@ fn each_flaw_breaks_its_rule() {
             "{flaw:?}"
         );
     }
+}
+
+#[test]
+fn the_users_keys_find_a_flaw_in_their_own_table() {
+    let run = |flaw, tenants| {
+        let disk = Memory::default();
+        let keys = (0..tenants).map(|tenant| format!("{{{tenant}}}account"));
+        let value = |key: &[u8], number: u64| {
+            assert!(key.ends_with(b"account"));
+            number.to_string().into()
+        };
+        let checked = check_keys(|| Ok(Flawed(disk.reopen(), flaw)), keys, value);
+        checked.err().map(|violation| violation.rule)
+    };
+    assert_eq!(run(Flaw::None, 10), None);
+    assert_eq!(run(Flaw::None, 9), Some("the check gets enough keys"));
+    let broken = run(Flaw::KeepsDeletedAccounts, 10);
+    assert_eq!(broken, Some("a batch replaces and deletes rows"));
 }

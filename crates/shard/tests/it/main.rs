@@ -4,12 +4,14 @@
 
 mod calls;
 mod conformance;
+mod fan_out;
 mod filing;
 mod history;
 mod memory;
 mod moves;
 mod overload;
 mod readiness;
+mod reflection;
 mod restores;
 mod rig;
 mod tls;

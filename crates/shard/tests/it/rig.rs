@@ -64,7 +64,7 @@ pub fn cut_off(ring: &str, tls: Option<Tls>) -> Client {
 }
 
 #[derive(Clone)]
-struct Service(Shard<Memory>, Handler);
+pub struct Service(pub Shard<Memory>, pub Handler);
 
 impl NamedService for Service {
     const NAME: &'static str = "test.Service";
