@@ -1,5 +1,6 @@
 //! The counter example, whose nodes use `annulus-shard`, under `annulus mover`.
 
+mod guide;
 mod kills;
 mod load;
 mod rig;
@@ -72,6 +73,7 @@ async fn the_service_passes_mover_check_without_a_program() {
                 "mover-check",
                 name,
                 address,
+                "",
             )
             .await,
         );

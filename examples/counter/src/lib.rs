@@ -6,6 +6,7 @@
 mod file;
 pub mod node;
 pub mod ops;
+pub mod stop;
 pub mod subscriber;
 
 /// Generated from `counter.proto`.

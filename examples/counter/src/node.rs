@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tonic::{Request, Response, Status};
 
 use crate::api::{Counts, Keys, counter_server};
-use crate::file;
+use crate::{file, stop};
 
 type Result<T = ()> = std::result::Result<T, BoxError>;
 type Reply = std::result::Result<Response<Counts>, Status>;
@@ -81,7 +81,8 @@ impl Storage for Disk {
     }
 }
 
-struct Counter(Shard<Disk>);
+/// The handlers.
+pub struct Counter(pub Shard<Disk>);
 
 #[tonic::async_trait]
 impl counter_server::Counter for Counter {
@@ -110,10 +111,10 @@ impl counter_server::Counter for Counter {
     }
 }
 
-/// Serves the counters in `file`, as a node of the ring that `client` watches.
+/// Serves the counters in `file` until SIGTERM, as a node of the ring that `client` watches.
 pub async fn run(client: Client, config: Config, listener: TcpListener, file: &Path) -> Result {
     let shard = Shard::open(Disk::open(file)?, client, config).await?;
     let service = counter_server::CounterServer::new(Counter(shard.clone()));
     let server = shard.server().add_service(service);
-    Ok(server.serve(listener, std::future::pending()).await?)
+    Ok(server.serve(listener, stop::on_sigterm()?).await?)
 }

@@ -20,6 +20,11 @@ impl Counters {
         Self(counter)
     }
 
+    /// Sends the calls through `channel`.
+    pub fn over(channel: RingChannel) -> Self {
+        Self(CounterClient::new(channel))
+    }
+
     /// Adds one to a counter, and returns its new value.
     pub async fn add(&mut self, key: &str) -> Result<u64, Status> {
         let reply = self.0.add(request(key)).await?.into_inner();

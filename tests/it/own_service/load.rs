@@ -120,12 +120,18 @@ impl Load {
     /// Checks that each counter is between its acknowledged increments and those plus its unknown ones. Returns the
     /// errors of the correct calls.
     pub async fn finish(self, rig: &Rig) -> Vec<String> {
+        self.count(rig).await.1
+    }
+
+    /// As [`Self::finish`], and also returns the sum of the counters.
+    pub async fn count(self, rig: &Rig) -> (u64, Vec<String>) {
         self.shared.is_done.store(true, Ordering::Relaxed);
         self.writers.join_all().await;
         let Ledger { tallies, failures } = std::mem::take(&mut *self.shared.ledger());
         let total: u64 = tallies.values().map(|tally| tally.acknowledged).sum();
         assert!(total > 100, "only {total} increments were acknowledged");
         let counters = Counters::new(rig.cluster.client(RING).await);
+        let mut sum = 0;
         for (
             key,
             Tally {
@@ -146,8 +152,9 @@ impl Load {
                 (acknowledged..=acknowledged + unknown).contains(&stored),
                 "{key} is {stored} after {acknowledged} increments and {unknown} unknown ones"
             );
+            sum += stored;
         }
-        failures
+        (sum, failures)
     }
 }
 

@@ -35,10 +35,11 @@ pub async fn node_process(
     ring: &str,
     name: &str,
     address: &str,
+    release: &str,
 ) -> Process {
     let file = dir.join(name).display().to_string();
     let mut args = Vec::from([&servers.join(","), ring, name, address, &file].map(str::to_owned));
-    args.extend((name == CUT_OFF).then(|| "cut-off".to_owned()));
+    args.push(if name == CUT_OFF { "cut-off" } else { release }.to_owned());
     let binary = Path::new(env!("CARGO_BIN_EXE_counter_under_test"));
     let mut process = Process::new(name, binary, dir, args);
     process.start();
@@ -58,6 +59,13 @@ async fn listens(address: &str) {
 impl Rig {
     /// Bootstraps a ring of n1, n2 and n3 with these further flags.
     pub async fn start(flags: &str) -> Self {
+        let rig = Self::with_nodes(flags, &["n1", CUT_OFF, "n3"]).await;
+        rig.bootstrap().await;
+        rig
+    }
+
+    /// Creates the ring, and starts and declares these nodes.
+    pub async fn with_nodes(flags: &str, names: &[&str]) -> Self {
         let cluster = Cluster::start(BINARY).await;
         let endpoints = cluster.endpoints.join(",");
         let args = [
@@ -82,12 +90,15 @@ impl Rig {
             ))
             .await;
         rig.mover.start();
-        for name in ["n1", CUT_OFF, "n3"] {
+        for name in names {
             rig.add_node(name).await;
         }
-        let _ = rig.run(&format!("ring bootstrap {RING}")).await;
-        rig.settle().await;
         rig
+    }
+
+    pub async fn bootstrap(&self) {
+        let _ = self.run(&format!("ring bootstrap {RING}")).await;
+        self.settle().await;
     }
 
     /// Runs a command that must succeed, and returns its output.
@@ -104,7 +115,7 @@ impl Rig {
             _ => self.cluster.endpoints.clone(),
         };
         let address = ports::free_endpoint();
-        let process = node_process(self.cluster.dir(), &servers, RING, name, &address).await;
+        let process = node_process(self.cluster.dir(), &servers, RING, name, &address, "").await;
         let _ = self
             .run(&format!(
                 "node add {RING} {name} --address {address} --zone z1"
