@@ -10,7 +10,7 @@ use std::{
 
 use annulus_client::{
     Client,
-    grpc::{ForwardLayer, Ownership, SlotRecord},
+    grpc::{self, ForwardLayer, Ownership, SlotRecord},
     testing::{TestMember, TestRing},
 };
 use annulus_counter::{
@@ -83,11 +83,19 @@ async fn start(is_layered: bool) -> Counters {
         Routes::new(service)
     };
     let sockets = TcpIncoming::from(listener).with_nodelay(Some(true));
-    tokio::spawn(
-        Server::builder()
-            .add_routes(routes)
-            .serve_with_incoming(sockets),
-    );
+    // The layered node also has the listener's checks, and the plain one has neither.
+    match is_layered {
+        true => tokio::spawn(
+            grpc::server()
+                .add_routes(routes)
+                .serve_with_incoming(sockets),
+        ),
+        false => tokio::spawn(
+            Server::builder()
+                .add_routes(routes)
+                .serve_with_incoming(sockets),
+        ),
+    };
     Counters::new(client)
 }
 

@@ -67,21 +67,33 @@ impl Perform for Timed {
 
 pub(super) async fn measure(report: &mut Report, quick: bool) {
     let large = if quick { 100 } else { 1_000 };
-    let small_pause = join_and_drain(report, large / 10).await;
-    let pause = join_and_drain(report, large).await;
+    let small_pause = join_and_drain(report, large / 10, true).await;
+    let pause = join_and_drain(report, large, true).await;
     let name = "move: median pause with ten times the data";
     report.row(name, pause / small_pause, "x", Goal::AtMost(2.0), "");
+    for megabytes in [large / 10, large] {
+        join_and_drain(report, megabytes, false).await;
+    }
 }
 
 /// Moves `megabytes` to a second node and back. Returns the median pause in ms.
-async fn join_and_drain(report: &mut Report, megabytes: usize) -> f64 {
+async fn join_and_drain(report: &mut Report, megabytes: usize, trusts_keys: bool) -> f64 {
+    let case = format!(
+        "move {megabytes} MB{}",
+        if trusts_keys { "" } else { ", compared" }
+    );
+    // The comparison reads the slots once more, in the pause.
+    let goal_if_trusted = |limit| match trusts_keys {
+        true => Goal::AtMost(limit),
+        false => Goal::None,
+    };
     let dir = tempfile::tempdir().expect("a directory");
     let source = dir.path().join("n1");
     fill(&source, 2 * megabytes);
     let stream = stream_half(&source, &dir.path().join("stream")).as_secs_f64();
 
     let cluster = cutover::start(dir.path()).await;
-    let nodes = ["n1", "n2"].map(|name| start_node(&cluster, dir.path(), name));
+    let nodes = ["n1", "n2"].map(|name| start_node(&cluster, dir.path(), name, trusts_keys));
     let admin = AdminClient::new(&cluster.endpoints).expect("valid endpoints");
     let (pauses, mut tasks) = (Arc::new(Mutex::new(Vec::new())), JoinSet::new());
     let timed = Timed {
@@ -117,13 +129,13 @@ async fn join_and_drain(report: &mut Report, megabytes: usize) -> f64 {
     let join = began.elapsed().as_secs_f64();
     // A small join mostly waits for its epochs.
     let goal = if megabytes >= 1_000 {
-        Goal::AtMost(3.0)
+        goal_if_trusted(3.0)
     } else {
         Goal::None
     };
     let note = format!("{join:.1} s against {stream:.1} s");
     report.row(
-        format!("move {megabytes} MB: join against a stream"),
+        format!("{case}: join against a stream"),
         join / stream,
         "x",
         goal,
@@ -133,7 +145,7 @@ async fn join_and_drain(report: &mut Report, megabytes: usize) -> f64 {
         .iter()
         .map(|(process, _)| peak_mb(process))
         .fold(0.0, f64::max);
-    let name = format!("move {megabytes} MB: a node's peak memory beyond its cache");
+    let name = format!("{case}: a node's peak memory beyond its cache");
     let note = format!("an idle node has {idle:.0} of those");
     report.row(name, peak - CACHE_MB, "MB", Goal::AtMost(64.0), note);
 
@@ -159,14 +171,15 @@ async fn join_and_drain(report: &mut Report, megabytes: usize) -> f64 {
         pauses.iter().copied().fold(0.0, f64::max)
     );
     let pause = median(pauses);
-    let name = format!("move {megabytes} MB: median pause under writes");
-    report.row(name, pause, "ms", Goal::AtMost(100.0), note);
+    let name = format!("{case}: median pause under writes");
+    report.row(name, pause, "ms", goal_if_trusted(100.0), note);
     pause
 }
 
-fn start_node(cluster: &Cluster, dir: &Path, name: &str) -> (Process, String) {
+fn start_node(cluster: &Cluster, dir: &Path, name: &str, trusts_keys: bool) -> (Process, String) {
     let (address, file) = (ports::free_endpoint(), dir.join(name).display().to_string());
-    let args = [NODE, &cluster.endpoints.join(","), name, &address, &file].map(str::to_owned);
+    let (servers, trusts) = (cluster.endpoints.join(","), trusts_keys.to_string());
+    let args = [NODE, &servers, name, &address, &file, &trusts].map(str::to_owned);
     let own = std::env::current_exe().expect("this program");
     let mut process = Process::new(name, &own, dir, args.into());
     process.start();
@@ -174,13 +187,7 @@ fn start_node(cluster: &Cluster, dir: &Path, name: &str) -> (Process, String) {
 }
 
 fn peak_mb(process: &Process) -> f64 {
-    let status =
-        fs::read_to_string(format!("/proc/{}/status", process.pid())).expect("a running node");
-    let peak = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
-    let kilobytes: f64 = peak.expect("VmHWM").trim().parse().expect("a number");
-    kilobytes * 1.024e-3
+    super::memory_mb(process.pid(), "VmHWM:")
 }
 
 fn fill(file: &Path, megabytes: usize) {
