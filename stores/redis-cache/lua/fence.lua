@@ -181,9 +181,9 @@ if op == 'set' or op == 'del' or conditional then
   local last_epoch, last_version = string.match(last, '(%d+) (%d+)')
   -- An earlier write may have reached a replica that this client does not know.
   if epoch < tonumber(last_epoch) then return {STALE, tonumber(last_epoch)} end
-  -- The write would get a negative version, and no refill would bring its key back to the other servers.
-  local is_ahead = order == 'first' and epoch > fenced and not head[9]
-  if is_ahead and is_moving(slot) and awaits_agent() then return {UNREADY, fenced} end
+  -- The write would get a negative version. A move would lose its key, and a replica that lacks one gets no slot.
+  local is_ahead = order == 'first' and epoch > fenced
+  if is_ahead and (head[9] or is_moving(slot)) and awaits_agent() then return {UNREADY, fenced} end
 
   if conditional then
     local held = value_of(key)

@@ -9,7 +9,7 @@ use annulus_ring::{
 use super::node::{A, B, Node, Ring};
 use crate::{
     fence::{FENCE_KEY, Fence},
-    request::Restored,
+    request::{Rejected, Restored, Write},
 };
 
 /// Node A, on a ring that refills its replicas.
@@ -203,6 +203,26 @@ fn after_a_refill_a_dropped_write_is_reported_but_an_announcement_is_not() {
     a.adopt(&running, 0);
     a.adopt(&running.assign(&[B, A]), 0);
     assert_eq!(list(&mut a, " +0  1 "), [1]);
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn an_owner_holds_off_a_helper_that_is_ahead_so_that_no_replica_drops_its_write() {
+    let ring = Ring::new(&[A, B]);
+    let (mut a, next) = (Replica::bootstrap(&ring), ring.next(false, |_| {}));
+    let write = Write::Set {
+        value: b"v",
+        ttl_ms: 0,
+    };
+    let early = a.node.send_once(&next, "k", write, "first");
+    assert!(matches!(early, Err(Rejected::Unready)));
+    a.adopt(&next, 0);
+    let version = a
+        .node
+        .send_once(&next, "k", write, "first")
+        .unwrap()
+        .version;
+    assert!(!version.starts_with('-'), "{version}");
 }
 
 #[test]
