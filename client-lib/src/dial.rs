@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use annulus_daemon::listener::CONNECTION_WINDOW;
+use annulus_daemon::listener::{CONNECTION_WINDOW, MAX_DECODED_HEADER_BYTES};
 use annulus_proto::v1;
 use annulus_ring::{Endpoint, RingName};
 use annulus_security::{Expect, Mode, Tls};
@@ -184,7 +184,10 @@ impl Dial {
         stream_window: u32,
     ) -> Result<Channel, DialError> {
         let address = self.address(endpoint)?;
-        let address = address.initial_stream_window_size(stream_window);
+        // A node in another language may not bound its responses' metadata.
+        let address = address
+            .initial_stream_window_size(stream_window)
+            .http2_max_header_list_size(MAX_DECODED_HEADER_BYTES);
         self.connect(endpoint, address, Expect::Node)
     }
 

@@ -330,7 +330,7 @@ impl Routing {
         };
         let (node, ring) = (&self.node, self.client.ring());
         let message = format!(
-            "{node} does not serve the key at epoch {epoch}, and {state}; see `annulus move list {ring}`"
+            "{node} does not serve the key at epoch {epoch}, and {state}; see `annulus move list {ring}` and `annulus check`"
         );
         node::refusal(reason, epoch, None, &message)
     }

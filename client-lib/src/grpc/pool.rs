@@ -19,7 +19,7 @@ use tower::ServiceExt as _;
 use crate::{
     channels::{Addressee, MAX_CHANNELS},
     dial::{Dial, DialError},
-    explain::never_sent,
+    explain::{self, never_sent},
     router::{CallError, Unserved},
 };
 
@@ -94,7 +94,10 @@ impl Pool {
         let response = match addressed.oneshot(request).await {
             Ok(response) => response,
             Err(error) if never_sent(&error) => return Err(Unserved::error(error)),
-            Err(error) => return Err(CallError::Unknown(error.into())),
+            Err(error) => {
+                let cause = explain::status(&Status::from_error(error.into()));
+                return Err(CallError::Unknown(cause.into()));
+            }
         };
         let open = (channel, self.open_stream(endpoint, method));
         Ok(response.map(|body| {

@@ -254,6 +254,30 @@ async fn a_long_routing_key_is_refused_alone() {
 }
 
 #[tokio::test]
+async fn a_response_with_too_much_metadata_leaves_its_connection_open() {
+    let address = owner(Handler(Arc::new(|request| {
+        let response = Response::builder().header("large", "x".repeat(500_000));
+        let response = match request.headers()[headers::KEY] == "large" {
+            true => response.body(Body::empty()).unwrap(),
+            false => Response::default(),
+        };
+        Box::pin(async { response })
+    })))
+    .await;
+    let stream = TcpStream::connect(&address).await.unwrap();
+    let limited = h2::client::Builder::new()
+        .max_header_list_size(16 << 10)
+        .handshake::<_, Bytes>(stream);
+    let (mut sender, connection) = limited.await.unwrap();
+    tokio::spawn(connection);
+    for (key, expected) in [("large", Some(Code::Unknown)), ("aw", None)] {
+        let (response, _) = sender.send_request(raw(key), true).unwrap();
+        let status = Status::from_header_map(response.await.unwrap().headers());
+        assert_eq!(status.map(|status| status.code()), expected);
+    }
+}
+
+#[tokio::test]
 async fn unread_forwarded_streams_delay_no_other_call() {
     let large = Bytes::from(vec![0_u8; 4 << 20]);
     let owner = owner(Handler(Arc::new(move |_| {

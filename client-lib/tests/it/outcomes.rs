@@ -53,12 +53,20 @@ enum Link {
 }
 
 /// The start of each row, and the calls that end in that way.
-const ROWS: [(&str, &[Ending]); 9] = {
+const ROWS: [(&str, &[Ending]); 11] = {
     use Ending::*;
     [
         (
             "The handler returns",
             &[Method("Ok"), Method("Fail"), Method("FailLater")],
+        ),
+        (
+            "The handler's error exceeds",
+            &[Method("LongError"), Method("LongErrorLater")],
+        ),
+        (
+            "Other metadata",
+            &[Method("LargeHeader"), Method("LargeTrailer")],
         ),
         ("It has no routing key", &[NoKey, LongKey]),
         ("Its message exceeds", &[LargeMessage]),
@@ -98,9 +106,9 @@ fn streamed(rest: impl futures::Stream<Item = Frame<Bytes>> + Send + 'static) ->
     Response::new(Body::new(StreamBody::new(frames.map(Ok::<_, Status>))))
 }
 
-fn ending_with(code: Code) -> Response<Body> {
+fn ending_with(status: &Status) -> Response<Body> {
     let mut trailers = HeaderMap::new();
-    Status::new(code, "").add_header(&mut trailers).unwrap();
+    status.add_header(&mut trailers).unwrap();
     streamed(stream::iter([Frame::trailers(trailers)]))
 }
 
@@ -118,9 +126,16 @@ fn handler(applied: watch::Sender<usize>, received: watch::Receiver<bool>) -> Ha
                 _ => applied.send_modify(|count| *count += 1),
             }
             match method {
-                "Ok" => ending_with(Code::Ok),
+                "Ok" => ending_with(&Status::ok("")),
                 "Fail" => Status::new(OWN, "").into_http(),
-                "FailLater" => ending_with(OWN),
+                "FailLater" => ending_with(&Status::new(OWN, "")),
+                "LongError" => Status::new(OWN, "é".repeat(100_000)).into_http(),
+                "LongErrorLater" => ending_with(&Status::new(OWN, "é".repeat(100_000))),
+                "LargeHeader" => Response::builder()
+                    .header("large", "x".repeat(200_000))
+                    .body(ending_with(&Status::ok("")).into_body())
+                    .unwrap(),
+                "LargeTrailer" => ending_with(&Status::ok("x".repeat(200_000))),
                 "Hang" => pending().await,
                 "TimeOut" => {
                     // Holds up the caller's timer too, so that the caller finds this answer first.
@@ -269,7 +284,7 @@ async fn every_call_ends_as_the_manual_says() {
             let name = row[1].replace(['`', '_'], "");
             match ending {
                 Ending::Method("Ok") => assert_eq!(code, Code::Ok, "{found}"),
-                _ if row[1] == "The handler's" => assert_eq!(code, OWN, "{found}"),
+                _ if row[1].starts_with("The handler's") => assert_eq!(code, OWN, "{found}"),
                 _ => assert!(name.eq_ignore_ascii_case(&format!("{code:?}")), "{found}"),
             }
             assert!(row[2] != "No" || !has_run, "{found}");

@@ -7,6 +7,7 @@ mod grpc;
 mod health;
 pub mod http;
 pub mod listener;
+mod metadata;
 pub mod upload;
 
 pub use accept::{Listener, limited};

@@ -7,8 +7,12 @@ use std::{
     time::Duration,
 };
 
-use futures::{Stream, future::Either, stream::BoxStream};
-use http::{HeaderMap, Request, Response, Version};
+use futures::{
+    Stream, TryFutureExt as _,
+    future::{Either, MapOk},
+    stream::BoxStream,
+};
+use http::{Request, Response, Version};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
@@ -17,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{
     Status,
     body::Body,
+    codegen::Bytes,
     service::Routes,
     transport::{
         self,
@@ -28,13 +33,12 @@ use tower::{
     layer::util::{Identity, Stack},
 };
 
-use crate::{limited, upload};
+pub use crate::metadata::{MAX_METADATA_BYTES, metadata_bytes};
+use crate::{limited, metadata, upload};
 
 /// Calls that a caller may cancel before the listener has seen them, as when they time out while the process
 /// is paused. One more closes the connection, which bounds a flood.
 pub const MAX_PENDING_RESETS: usize = 10_000;
-/// The most metadata in a request, as [`metadata_bytes`] counts it. Other tonic servers have the same limit.
-pub const MAX_METADATA_BYTES: usize = 16 << 10;
 /// The largest window that HTTP/2 allows. Unread streams then fill only their own windows, and never the
 /// connection's. h2 also derives its limit on unread small frames from this.
 pub const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
@@ -50,7 +54,7 @@ const MAX_STREAMS: u32 = 2_000;
 const _: () = assert!(MAX_STREAMS * STREAM_WINDOW < CONNECTION_WINDOW);
 /// h2 closes the connection for headers far above its limit. This one has room for a key of 64 KiB, so that such
 /// a call is decoded, and refused alone.
-const MAX_DECODED_HEADER_BYTES: u32 = 128 << 10;
+pub const MAX_DECODED_HEADER_BYTES: u32 = 128 << 10;
 /// The interval and timeout of HTTP/2 pings.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// How long open calls may delay a shutdown.
@@ -103,15 +107,6 @@ where
     }
 }
 
-/// The size of `headers` by the rules of HTTP/2, which adds 32 bytes for each.
-#[must_use]
-pub fn metadata_bytes(headers: &HeaderMap) -> usize {
-    let sizes = headers
-        .iter()
-        .map(|(name, value)| name.as_str().len() + value.len() + 32);
-    sizes.sum()
-}
-
 /// The layer that [`server`] puts around its services.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -132,11 +127,15 @@ pub struct Checked<S>(S);
 impl<S, B> Service<Request<Body>> for Checked<S>
 where
     S: Service<Request<Body>, Response = Response<B>>,
-    B: Default,
+    B: http_body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    type Response = Response<B>;
+    type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Either<S::Future, Ready<Result<Response<B>, S::Error>>>;
+    type Future = Either<
+        MapOk<S::Future, fn(Response<B>) -> Response<Body>>,
+        Ready<Result<Response<Body>, S::Error>>,
+    >;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.0.poll_ready(context)
@@ -151,9 +150,10 @@ where
             ));
             return Either::Right(ready(Ok(refusal.into_http())));
         }
-        Either::Left(self.0.call(match request.version() {
+        let response = self.0.call(match request.version() {
             Version::HTTP_2 => request.map(upload::require_end),
             _ => request,
-        }))
+        });
+        Either::Left(response.map_ok(metadata::bound))
     }
 }
