@@ -97,8 +97,8 @@ pub fn check<S: Storage>(
 
 /// As [`check`], with your own keys, so that it reaches the tables that your service uses.
 ///
-/// Give at least 10 keys, of every kind that the service stores. Thousands also test a scan that reads in pages. Each
-/// is stored in one slot, and keys with the same `{tag}` in the same. `value` returns a valid value for a key, and a
+/// Give at least 10 keys, of every kind that the service stores. Most of them share one slot, so more than a
+/// page of keys also tests a scan that reads in pages. Keys with the same `{tag}` are in the same slot. `value` returns a valid value for a key, and a
 /// different one for each number.
 ///
 /// # Errors
@@ -126,15 +126,20 @@ pub fn check_keys<S: Storage>(
         hash_tags: true,
     });
     let hashing = hashing.map_err(invalid)?;
-    let mut sample = Sample {
-        keys: BTreeMap::new(),
+    let mut by_tag = BTreeMap::<Slot, BTreeSet<Bytes>>::new();
+    for key in keys {
+        by_tag.entry(hashing.slot(&key)).or_default().insert(key);
+    }
+    // The smallest groups get a slot each. All others share one, so that its scan is long.
+    let mut groups: Vec<BTreeSet<Bytes>> = by_tag.into_values().collect();
+    groups.sort_by_key(BTreeSet::len);
+    let rest = groups.split_off((groups.len() - 1).min(SLOTS.len() - 1));
+    groups.push(rest.into_iter().flatten().collect());
+    let sample = Sample {
+        keys: SLOTS.into_iter().zip(groups).collect(),
         gaps: &[],
         value: &value,
     };
-    for key in keys {
-        let slot = SLOTS[hashing.slot(&key).index() % SLOTS.len()];
-        sample.keys.entry(slot).or_default().insert(key);
-    }
     check_sample(open, &sample)
 }
 

@@ -44,7 +44,10 @@ pub enum StartError {
 #[non_exhaustive]
 pub enum Error {
     /// The node does not serve the keys, so the closure did not run. The caller's router repeats the request.
-    #[error("this node does not serve the key now, as during or after a move; make the call again")]
+    #[error(
+        "this node does not serve the key now; make the call again, with the key as its routing key \
+         (`annulus-key-bin`)"
+    )]
     NotServed,
     /// Other closures left no room for this one in time, so it did not run. The caller's router repeats the request.
     /// A background job waits instead.

@@ -137,6 +137,8 @@ fn the_users_keys_find_a_flaw_in_their_own_table() {
         checked.err().map(|violation| violation.rule)
     };
     assert_eq!(run(Flaw::None, 10), None);
+    let short = run(Flaw::LimitedScan, 1_100);
+    assert_eq!(short, Some("a scan returns its slot's rows in byte order"));
     assert_eq!(run(Flaw::None, 9), Some("the check gets enough keys"));
     let broken = run(Flaw::KeepsDeletedAccounts, 10);
     assert_eq!(broken, Some("a batch replaces and deletes rows"));
