@@ -25,7 +25,10 @@ pub(crate) fn dropped_key(node: &NodeId, cause: Option<Cause>) -> String {
              it was written during the move"
         ),
         Some(Cause::Slow) => {
-            format!("{node} cannot copy its keys within the ring's warm-up; set a longer --warm-up")
+            format!(
+                "{node} cannot copy its keys, because the ring's warm-up is too short or off; give it a longer one with \
+                 the --warm-up of `ring set`"
+            )
         }
         Some(Cause::Lost) => format!(
             "{node} lost the keys that it had copied, and the copy cannot start again; find out why it \

@@ -163,6 +163,18 @@ class GapTest(RefillCase):
         self.assertEqual(self.client.call("STRLEN", "large"), 2 << 20)
         self.assertNotIn("replica_dropped_keys", self.conditions())
 
+    @pytest.mark.long
+    def test_waiting_for_maintenance_ends_if_its_refill_leaves_a_key_out(self) -> None:
+        self.bootstrap()
+        self.wait_for_refill()
+        holder = self.fleet.client.lookup(b"large").owner.node_id
+        (peer,) = set(self.nodes) - {holder}
+        self.fleet.servers[peer].config_set("proto-max-bulk-len", "1mb")
+        self.client.call("SET", "large", os.urandom(1 << 20).hex())
+        with self.assertRaisesRegex(RuntimeError, "--accept"):
+            self.fleet.run(f"node maintain {RING} {holder} --for 30m --wait")
+        self.assertEqual(self.client.call("STRLEN", "large"), 2 << 20)
+
     def test_a_key_that_no_refill_can_copy_blocks_its_servers_restart(self) -> None:
         self.bootstrap()
         holder = self.fleet.client.lookup(b"large").owner.node_id

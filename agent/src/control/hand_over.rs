@@ -40,7 +40,11 @@ impl fmt::Display for HandOver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Complete => f.write_str("no slot is left to hand over"),
-            Self::Partial { owned } => write!(f, "no other replica can take {owned} slot(s) now"),
+            Self::Partial { owned } => write!(
+                f,
+                "no other replica can take {owned} slot(s) now; start this node again soon, because a cache \
+                 that fails them over loses the keys that only this node has"
+            ),
             Self::TimedOut { owned } => {
                 write!(f, "the handover timed out with {owned} slot(s) left")
             }

@@ -112,7 +112,8 @@ fn last_result(check: &mut Check, ring: &RingView) {
         Some(command) => ("unreadable_keys", unreadable_advice(command)),
         None => (
             "cold_move",
-            "the dropped keys miss until they are written again".to_owned(),
+            "the dropped keys miss until they are written again, unless another replica has them"
+                .to_owned(),
         ),
     };
     let ChangeView {

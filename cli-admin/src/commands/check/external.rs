@@ -17,7 +17,7 @@ use crate::output::{
     views::{ConditionView, MoveOrigin, MoveTask, MoveView, NodeView, RingView, Severity},
 };
 
-const START_MOVER: &str = "run `annulus mover --ring RING --exec PROGRAM` or \
+const START_MOVER: &str = "run `annulus mover --ring RING --exec PROGRAM` (without `--exec` for annulus-shard) or \
     `annulus postgres mover --ring RING --tables FILE`; if one runs, check its log";
 
 fn moves(ring: &RingView) -> impl Iterator<Item = &MoveView> {
@@ -173,6 +173,7 @@ fn activation_remedy(ring: &RingView, one: &ConditionView) -> &'static str {
         START_MOVER
     } else {
         "before the first change, or if the stores check their slots, run \
-         `annulus mover --ring RING --exec PROGRAM` or `annulus postgres mover --ring RING --tables FILE`"
+         `annulus mover --ring RING --exec PROGRAM` (without `--exec` for annulus-shard) or \
+         `annulus postgres mover --ring RING --tables FILE`"
     }
 }

@@ -107,6 +107,18 @@ async fn until_stoppable(
                 .ok_to_restart(ring, std::slice::from_ref(node))
                 .await?;
             check_evictions(&answer)?;
+            // A refill that could still bring the keys would be running by now.
+            if view.transition.is_none() && answer.keys_at_risk.iter().any(|keys| keys.uncopied) {
+                return Err(Failure::refused(
+                    format!(
+                        "{node} is in maintenance, but keeps slots whose keys a refill could not copy"
+                    ),
+                    format!(
+                        "`annulus check` shows the cause; to give up those keys, retry with --accept, or run \
+                         `annulus node maintain {ring} {node} --end`"
+                    ),
+                ));
+            }
             since = Instant::now();
         }
         if owned == 0 {

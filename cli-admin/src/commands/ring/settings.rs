@@ -120,7 +120,7 @@ pub(super) async fn auto_remove(
     }
     let what = match args.after {
         None => "set to keep dead nodes until an operator removes them",
-        Some(_) => "set to remove dead nodes automatically, unless confirmation is needed",
+        Some(_) => "set to remove dead nodes automatically",
     };
     print_done(global, &args.ring, what, &set)
 }

@@ -432,7 +432,7 @@ impl ExternalDetail {
             Self::Unactivated { count } => write!(
                 f,
                 "{count} member(s), such as {node}, have not been activated; lookups work, but no \
-                 slot moves until a mover has activated them"
+                 slot moves, and stores that check their slots serve nothing, until a mover has activated them"
             ),
             Self::Running {
                 title,
@@ -510,7 +510,8 @@ impl ExternalDetail {
             Self::MoverMissing { tasks } => write!(
                 f,
                 "{tasks} task(s) are ready, but no mover is connected; run \
-                 `annulus mover --ring RING --exec PROGRAM` or `annulus postgres mover --ring RING --tables FILE`, \
+                 `annulus mover --ring RING --exec PROGRAM` (without `--exec` for annulus-shard) or \
+                 `annulus postgres mover --ring RING --tables FILE`, \
                  or work by hand with `annulus move claim RING`"
             ),
         }
