@@ -5602,8 +5602,8 @@ type OkToRestartResponse_KeysAtRisk struct {
 	// A copy of the keys is due or has left them out, so the node is also in `blocked`. Otherwise the other
 	// replica has dropped writes or evicted keys.
 	Uncopied bool `protobuf:"varint,3,opt,name=uncopied,proto3" json:"uncopied,omitempty"`
-	// The other replica has evicted keys. No wait helps, so the node is not in `blocked` for this reason. Stop it only
-	// if those keys may be lost.
+	// The other replica has evicted keys, or drops writes again after each refill. No wait helps, so the node is not in
+	// `blocked` for this reason. Stop it only if those keys may be lost.
 	Evicted       bool `protobuf:"varint,4,opt,name=evicted,proto3" json:"evicted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
