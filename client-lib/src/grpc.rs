@@ -41,6 +41,7 @@ use crate::{
 };
 
 mod caller;
+mod calls;
 mod fan_out;
 mod held;
 mod layer;

@@ -17,6 +17,7 @@ use tonic::{Code, Status, body::Body, metadata::MetadataMap};
 use super::{MAX_HOPS, TIMEOUT, caller, headers, set_timeout};
 pub use super::{
     caller::authenticate,
+    calls::{AtMostOnce, Call, Calls, Origin},
     pool::Pool,
     slots::{Numbering, covering},
 };

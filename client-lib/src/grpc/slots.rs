@@ -23,7 +23,9 @@ pub struct Numbering {
 }
 
 impl Numbering {
-    pub(super) fn of(map: &Lookup) -> Self {
+    /// The numbering of a map.
+    #[must_use]
+    pub fn of(map: &Lookup) -> Self {
         let layout = &map.snapshot().layout;
         Self {
             slot_count: layout.slots.slot_count(),

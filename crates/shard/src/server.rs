@@ -1,35 +1,25 @@
 //! A node's listener: the user's services behind the layer, the `Shard` service, TLS, reflection, probes and metrics.
 
-use std::{
-    convert::Infallible,
-    fmt, io,
-    sync::Arc,
-    task::{Context, Poll},
-};
+use std::{convert::Infallible, fmt, io, sync::Arc};
 
 use annulus_client::{
     Dial,
-    grpc::{ForwardLayer, headers, node::key},
+    grpc::{ForwardLayer, node::AtMostOnce},
 };
 use annulus_daemon::Health;
 use annulus_proto::grpc::add_reflection;
 use annulus_security::{Gate, Limits, Mode};
 use bytes::Bytes;
-use futures::future::BoxFuture;
-use http::{HeaderMap, Request, Response};
-use http_body_util::BodyExt as _;
+use http::{Request, Response};
 use prometheus_client::{encoding::text, registry::Registry};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-use tonic::{
-    Code, Status, body::Body, codegen::Body as HttpBody, server::NamedService,
-    service::RoutesBuilder,
-};
+use tonic::{body::Body, codegen::Body as HttpBody, server::NamedService, service::RoutesBuilder};
 use tower::Service;
 
 use crate::{
     BoxError, StartError,
-    node::{self, CALL, Call, Node},
+    node::{self, Node},
     wire::shard_server::ShardServer,
 };
 
@@ -70,8 +60,11 @@ impl Server {
         S::Future: Send + 'static,
     {
         let node = Arc::clone(&self.node);
-        self.routes
-            .add_service(self.layer.wrap(AtMostOnce { service, node }));
+        self.routes.add_service(self.layer.wrap(AtMostOnce {
+            service,
+            calls: Arc::clone(&node.calls),
+            slot_of: Arc::new(move |key| node.records().slot_of(key)),
+        }));
         self.services.push(S::NAME);
         self
     }
@@ -163,81 +156,4 @@ fn encode(registry: &Registry) -> String {
     let mut page = String::new();
     text::encode(&mut page, registry).expect("writing to a string cannot fail");
     page
-}
-
-/// Turns `UNAVAILABLE` into an unknown outcome if the call has already written. That code tells routers and
-/// applications that they can repeat the whole call.
-#[derive(Clone)]
-struct AtMostOnce<S> {
-    service: S,
-    node: Arc<Node>,
-}
-
-impl<S: NamedService> NamedService for AtMostOnce<S> {
-    const NAME: &'static str = S::NAME;
-}
-
-impl<S, B> Service<Request<Body>> for AtMostOnce<S>
-where
-    S: Service<Request<Body>, Response = Response<B>, Error = Infallible>,
-    B: HttpBody<Data = Bytes> + Send + 'static,
-    B::Error: Into<BoxError>,
-    S::Future: Send + 'static,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(context)
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        // The layer has refused a malformed key.
-        let key = key(request.headers()).unwrap_or_default();
-        let (node, mut call) = (
-            Arc::clone(&self.node),
-            Call::new(&self.node, key.as_deref()),
-        );
-        call.deadline = annulus_client::grpc::node::answer_by(request.headers());
-        let call = Arc::new(call);
-        let response = CALL.scope(Arc::clone(&call), self.service.call(request));
-        Box::pin(async move {
-            let correct = move |status: &mut HeaderMap| {
-                let code = status.get(Status::GRPC_STATUS);
-                if code.is_some_and(|code| Code::from_bytes(code.as_bytes()) == Code::Unavailable)
-                    && call.may_have_written(&node)
-                {
-                    make_unknown(status);
-                }
-            };
-            let mut response = response.await?.map(Body::new);
-            if response.headers().contains_key(Status::GRPC_STATUS) {
-                correct(response.headers_mut());
-                return Ok(response);
-            }
-            // A stream that fails later has its status in the trailers.
-            Ok(response.map(|body| {
-                Body::new(body.map_frame(move |mut frame| {
-                    frame.trailers_mut().map(&correct);
-                    frame
-                }))
-            }))
-        })
-    }
-}
-
-fn make_unknown(status: &mut HeaderMap) {
-    let cause = match status.remove(headers::REFUSED) {
-        Some(_) => Some("the slot closed".to_owned()),
-        None => Status::from_header_map(status).map(|status| status.message().to_owned()),
-    };
-    status.remove(headers::EPOCH);
-    status.remove(Status::GRPC_STATUS_DETAILS);
-    let message = format!(
-        "the call may have been applied in part: {}",
-        cause.unwrap_or_default()
-    );
-    // The message is percent-encoded, so it is always a valid header value.
-    let _ = Status::unknown(message).add_header(status);
 }

@@ -1,13 +1,13 @@
 //! The handle through which a service reaches its storage.
 
-use std::{
-    fmt,
-    sync::{Arc, Weak},
-};
+use std::{fmt, sync::Arc};
 
 use annulus_client::{
     Client, Dial,
-    grpc::{ForwardLayer, node::covering},
+    grpc::{
+        ForwardLayer,
+        node::{Origin, covering},
+    },
 };
 use annulus_ring::Slot;
 use annulus_security::Role;
@@ -18,7 +18,7 @@ use tonic::{Response, Status, metadata::MetadataMap};
 
 use crate::{
     BoxError, Config, Error, Server, StartError, Storage,
-    node::{Access, CALL, Node, Origin},
+    node::{Access, Node},
     records::Records,
 };
 
@@ -63,7 +63,7 @@ impl<S: Storage> Shard<S> {
             layer: ForwardLayer::new(client, name, node.clone()),
             storage,
             node,
-            origin: Origin::Call(Weak::new()),
+            origin: Origin::default(),
         })
     }
 
@@ -212,9 +212,7 @@ impl<S> Clone for Shard<S> {
             storage: Arc::clone(&self.storage),
             node: Arc::clone(&self.node),
             layer: self.layer.clone(),
-            origin: CALL
-                .try_with(Arc::downgrade)
-                .map_or_else(|_| self.origin.clone(), Origin::Call),
+            origin: self.origin.clone(),
         }
     }
 }

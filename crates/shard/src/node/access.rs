@@ -1,57 +1,20 @@
 //! Admits the reads and writes of handlers, and knows which are running.
 
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
-use annulus_client::Deadline;
+use annulus_client::grpc::node::{Call, Origin};
+use annulus_daemon::capacity::Room;
 use annulus_ring::Slot;
 use bytes::Bytes;
 
-use super::{Live, Node, capacity::Room};
+use super::{Live, Node};
 use crate::{Error, MAX_KEY_BYTES, locks::Locked};
-
-/// The time within which a call without a deadline gets its refusal, as in the layer.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
-
-tokio::task_local! {
-    /// The request whose handler is running.
-    pub(crate) static CALL: Arc<Call>;
-}
-
-/// What a request has done so far.
-///
-/// A write outside any handler's own task is *detached*, unless it is a background job's. It may belong to a task
-/// that this handler has spawned, so it counts for the request unless it is to another slot and another request's.
-pub(crate) struct Call {
-    /// The slot of its routing key.
-    routed: Option<Slot>,
-    pub(crate) deadline: Option<Deadline>,
-    has_written: AtomicBool,
-    /// The detached writes before it arrived.
-    detached_before: u64,
-}
-
-/// For whom a `Shard` writes outside a handler's own task.
-#[derive(Clone)]
-pub(crate) enum Origin {
-    /// The request whose handler has made this clone. If there is none or it has ended, a write may be any request's.
-    Call(Weak<Call>),
-    /// No request.
-    Background,
-}
 
 /// The running accesses of one slot.
 #[derive(Default)]
 pub(super) struct Activity {
     running: usize,
     writing: BTreeSet<Bytes>,
-    detached_writes: u64,
 }
 
 /// One running read or write. The closure's thread owns it, so a canceled call does not end it early.
@@ -82,42 +45,6 @@ impl Live {
             .into_iter()
             .flat_map(|slot| &slot.writing)
     }
-
-    /// Those that count for a request to `slot`.
-    fn detached_writes(&self, slot: Option<Slot>) -> u64 {
-        let Some(slot) = slot else {
-            return self.detached_writes;
-        };
-        let activity = self.activity.get(&slot);
-        activity.map_or(0, |activity| activity.detached_writes) + self.unclaimed_writes
-    }
-}
-
-impl Call {
-    pub(crate) fn new(node: &Node, key: Option<&[u8]>) -> Self {
-        let live = node.live();
-        let routed = key.and_then(|key| live.records.slot_of(key));
-        Self {
-            routed,
-            deadline: None,
-            has_written: AtomicBool::new(false),
-            detached_before: live.detached_writes(routed),
-        }
-    }
-
-    /// Whether a repetition of the request could apply something twice.
-    pub(crate) fn may_have_written(&self, node: &Node) -> bool {
-        self.has_written.load(Ordering::Relaxed)
-            || node.live().detached_writes(self.routed) != self.detached_before
-    }
-}
-
-/// How long the current task may wait for its closure's turn. Half of a call's time stays for the closure. A
-/// background job has no limit, and neither has a call whose refusal would leave it applied in part.
-fn wait_limit() -> Option<Duration> {
-    let call = CALL.try_with(Arc::clone).ok()?;
-    let left = call.deadline.map_or(DEFAULT_TIMEOUT, Deadline::left);
-    (!call.has_written.load(Ordering::Relaxed)).then_some(left / 2)
 }
 
 impl Node {
@@ -131,33 +58,15 @@ impl Node {
         keys.dedup();
         let slot = self.slot_of(&keys)?;
         let locks = self.key_locks.lock(&keys);
-        let turn = self.writes.enter(locks, wait_limit()).await;
+        let turn = self.writes.enter(locks, Call::wait_limit()).await;
         let (locked, room) = turn.ok_or_else(|| self.overloaded())?;
         let access = self.admit(slot, keys, Some(locked), room)?;
-        self.count_write(slot, origin);
+        self.calls.count_write(slot, origin);
         Ok(access)
     }
 
-    /// Keeps every request that may have caused a write from being repeated.
-    fn count_write(&self, slot: Slot, origin: &Origin) {
-        let note = |call: &Arc<Call>| call.has_written.store(true, Ordering::Relaxed);
-        if CALL.try_with(note).is_ok() {
-            return;
-        }
-        let Origin::Call(call) = origin else {
-            return;
-        };
-        let mut live = self.live();
-        live.activity.entry(slot).or_default().detached_writes += 1;
-        live.detached_writes += 1;
-        match call.upgrade() {
-            Some(call) => note(&call),
-            None => live.unclaimed_writes += 1,
-        }
-    }
-
     pub(crate) async fn admit_read(self: &Arc<Self>, slot: Slot) -> Result<Access, Error> {
-        let turn = self.reads.enter(async {}, wait_limit()).await;
+        let turn = self.reads.enter(async {}, Call::wait_limit()).await;
         let ((), room) = turn.ok_or_else(|| self.overloaded())?;
         self.admit(slot, Vec::new(), None, room)
     }
@@ -210,14 +119,8 @@ impl Node {
 
     fn refuse(&self, used: Option<Slot>) -> Error {
         self.metrics.refused.inc();
-        let Ok(call) = CALL.try_with(Arc::clone) else {
-            return Error::NotServed;
-        };
-        match (call.routed, used) {
-            // The router would send every repetition to this node again.
-            (Some(routed), Some(used)) if routed != used && !call.may_have_written(self) => {
-                Error::WrongRoute { routed, used }
-            }
+        match (used.and_then(Call::routed_elsewhere), used) {
+            (Some(routed), Some(used)) => Error::WrongRoute { routed, used },
             _ => Error::NotServed,
         }
     }

@@ -4,7 +4,6 @@
 //! therefore either refused, or counted before a fence looks for it. No I/O happens under that mutex.
 
 mod access;
-mod capacity;
 mod filing;
 mod order;
 mod probe;
@@ -20,10 +19,12 @@ use std::{
     time::Duration,
 };
 
+use annulus_client::grpc::node::Calls;
 use annulus_client::{
     Channels, Client, Dial,
     grpc::{Ownership, SlotRecord},
 };
+use annulus_daemon::capacity::Capacity;
 use annulus_mover::TaskError;
 use annulus_ring::Slot;
 use bytes::Bytes;
@@ -34,7 +35,7 @@ use tokio::{
 use tracing::{error, warn};
 
 pub(crate) use self::{
-    access::{Access, CALL, Call, Origin},
+    access::Access,
     order::Order,
     service::{MAX_MESSAGE_BYTES, Service},
     tracking::Tracker,
@@ -61,9 +62,10 @@ pub(crate) struct Node {
     /// Held while a step writes a slot's rows, until its blocking write has ended.
     pub(crate) row_locks: Locks<Slot>,
     key_locks: Locks<Bytes>,
+    pub(crate) calls: Arc<Calls>,
     /// Separate, so that slow writes do not hold up reads.
-    reads: capacity::Capacity,
-    writes: capacity::Capacity,
+    reads: Capacity,
+    writes: Capacity,
     live: Mutex<Live>,
     /// Held from reading the records until their successor is published.
     saving: Arc<tokio::sync::Mutex<()>>,
@@ -83,10 +85,6 @@ pub(crate) struct Live {
     activity: HashMap<Slot, access::Activity>,
     /// The slots whose rows are from before the start, until a server has confirmed the map. They are not served.
     unconfirmed: HashSet<Slot>,
-    /// See [`Call`].
-    detached_writes: u64,
-    /// Those of them that are no running request's [own](Origin::Call).
-    unclaimed_writes: u64,
 }
 
 impl Node {
@@ -108,20 +106,19 @@ impl Node {
             copies: HashMap::new(),
             fenced_rows: FencedRows::default(),
             activity: HashMap::new(),
-            detached_writes: 0,
-            unclaimed_writes: 0,
         };
         Self {
             storage,
             peers: Channels::new(client.node_dial(Dial::default())),
             throttle: Throttle::new(config.move_bytes_per_second),
-            reads: capacity::Capacity::new(config.max_running_closures),
-            writes: capacity::Capacity::new(config.max_running_closures),
+            reads: Capacity::new(config.max_running_closures),
+            writes: Capacity::new(config.max_running_closures),
             client,
             config,
             metrics,
             row_locks: Locks::default(),
             key_locks: Locks::default(),
+            calls: Arc::default(),
             live: Mutex::new(live),
             saving: Arc::default(),
             filing: tokio::sync::Mutex::new(Some(filing::START)),

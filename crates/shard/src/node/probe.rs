@@ -4,7 +4,9 @@ use std::{ops::ControlFlow, sync::Arc};
 
 use tonic::Status;
 
-use super::{Node, Origin};
+use annulus_client::grpc::node::Origin;
+
+use super::Node;
 use crate::{
     Error,
     error::storage_failed,

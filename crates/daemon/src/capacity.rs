@@ -3,7 +3,7 @@
 
 use std::{
     num::NonZeroUsize,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -12,8 +12,6 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use crate::locks::lock;
-
 /// Bounds the memory of waiting calls that have long deadlines.
 const MAX_WAITING_CALLS: usize = 4_096;
 /// How many closures run while the node makes way for a move, and for how long.
@@ -21,13 +19,13 @@ const NARROW_ROOM: usize = 2;
 const NARROW_TIME: Duration = Duration::from_secs(3);
 
 /// One running closure's share of the room.
-pub(super) struct Room {
+pub struct Room {
     _running: OwnedSemaphorePermit,
     _narrow: Option<OwnedSemaphorePermit>,
 }
 
 /// The room for one kind of closure.
-pub(super) struct Capacity {
+pub struct Capacity {
     running: Arc<Semaphore>,
     waiting: Semaphore,
     narrow: Arc<Semaphore>,
@@ -35,7 +33,9 @@ pub(super) struct Capacity {
 }
 
 impl Capacity {
-    pub(super) fn new(max_running: NonZeroUsize) -> Self {
+    /// Lets `max_running` closures run at once.
+    #[must_use]
+    pub fn new(max_running: NonZeroUsize) -> Self {
         let max_running = max_running.get().min(Semaphore::MAX_PERMITS);
         Self {
             running: Arc::new(Semaphore::new(max_running)),
@@ -45,17 +45,23 @@ impl Capacity {
         }
     }
 
+    fn narrow_until(&self) -> MutexGuard<'_, Instant> {
+        self.narrow_until
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Runs fewer closures for a while, if the room is full. In a storage with one lock, each read of a move waits
     /// for all running closures, and a few keep that storage just as busy.
-    pub(super) fn make_way(&self) {
+    pub fn make_way(&self) {
         if self.running.available_permits() == 0 {
-            *lock(&self.narrow_until) = Instant::now() + NARROW_TIME;
+            *self.narrow_until() = Instant::now() + NARROW_TIME;
         }
     }
 
     /// Waits for `locks`, and then for room. With a `limit`, returns `None` after that time, or at once if too many
     /// wait.
-    pub(super) async fn enter<T>(
+    pub async fn enter<T>(
         &self,
         locks: impl Future<Output = T>,
         limit: Option<Duration>,
@@ -63,7 +69,7 @@ impl Capacity {
         let turn = async {
             let locks = locks.await;
             let _running = self.running.clone().acquire_owned().await.ok()?;
-            let (until, narrow) = (*lock(&self.narrow_until), &self.narrow);
+            let (until, narrow) = (*self.narrow_until(), &self.narrow);
             let _narrow = match Instant::now() < until {
                 true => timeout_at(until, narrow.clone().acquire_owned())
                     .await
