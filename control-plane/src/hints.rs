@@ -1,12 +1,8 @@
-//! Completes the commands that messages suggest, for both the server and the CLI.
-//!
-//! Lower layers write the placeholder `RING` when they do not know the ring's name.
+//! The remedies and commands that the servers' messages suggest.
 
 use annulus_membership::{Change, PinKind, balance::Cause};
 use annulus_ring::{NodeId, Strategy};
-
-/// Separates a rejection from the earlier requests that explain it, which end the message.
-pub const EARLIER: &str = "; earlier: ";
+pub use annulus_util::hints::{EARLIER, fill};
 
 /// Why the leader aborted a change in which `node` dropped an entry, and the remedy. Without a cause, the node cannot
 /// read the entry.
@@ -100,44 +96,7 @@ pub(crate) fn join_then_remove(steps: &[Change]) -> String {
     quoted.join(", and then ")
 }
 
-/// Replaces the argument `RING` of each backticked `annulus` command in `text`.
-#[must_use]
-pub fn fill(text: &str, ring: &str) -> String {
-    let parts = text.split('`').map(|part| {
-        if !part.starts_with("annulus ") {
-            return part.to_owned();
-        }
-        let words = part
-            .split(' ')
-            .map(|word| if word == "RING" { ring } else { word });
-        words.collect::<Vec<_>>().join(" ")
-    });
-    parts.collect::<Vec<_>>().join("`")
-}
-
 /// Applies [`fill`] to each text.
 pub(crate) fn fill_all(texts: &[String], ring: &str) -> Vec<String> {
     texts.iter().map(|text| fill(text, ring)).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn ring_placeholder_is_replaced_only_as_a_whole_command_argument() {
-        assert_eq!(
-            super::fill("RING : `annulus node drain RING SPRING`, `RING`", "shop"),
-            "RING : `annulus node drain shop SPRING`, `RING`"
-        );
-    }
-
-    #[test]
-    fn ring_placeholder_is_replaced_in_every_suggested_command() {
-        assert_eq!(
-            super::fill(
-                "RING `annulus node join RING SPRING`, `annulus status RING`",
-                "users"
-            ),
-            "RING `annulus node join users SPRING`, `annulus status users`"
-        );
-    }
 }

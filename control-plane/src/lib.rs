@@ -28,11 +28,10 @@ mod context;
 pub mod health;
 pub mod hints;
 mod leader;
-pub mod names;
 pub mod raft;
 mod ring_signals;
 mod server;
 
-pub use annulus_membership::{DEFAULT_WEIGHT, SLOT_BITS};
+pub use annulus_membership::{DEFAULT_WEIGHT, SLOT_BITS, names};
 pub use config::{Config, ConfigError};
 pub use server::{Ended, Server, StartError, Wiring};

@@ -44,6 +44,7 @@ mod decide;
 mod evolve;
 pub mod health;
 mod model;
+pub mod names;
 pub mod plan;
 mod query;
 mod reconcile;

@@ -4,6 +4,7 @@ mod backoff;
 mod checksum;
 pub mod clock;
 mod file;
+pub mod hints;
 mod host;
 mod limited;
 mod number;
