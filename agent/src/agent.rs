@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use annulus_ring::{NodeId, Slot};
+use annulus_ring::{FeatureLevel, NodeId, Slot};
 use annulus_security::Gate;
 use prometheus_client::registry::Registry;
 use tokio::sync::{mpsc, watch};
@@ -82,6 +82,7 @@ impl Agent {
         let metrics = Arc::new(Metrics::default());
         let unknown = NodeView::unknown(config.ring.clone(), config.node_id.clone());
         let guard = EpochGuard::new(unknown, metrics.clone());
+        guard.raise_feature_level(FeatureLevel(identity.get().format));
         let mut watch = annulus_client::Config::new(config.ring.clone(), config.control.clone());
         (watch.dial, watch.name) = (config.dial.clone(), format!("node {}", config.node_id));
         guard.observer().configure(watch);

@@ -237,6 +237,24 @@ impl Shared {
         self.marks.get().damage = record;
     }
 
+    /// Reports a loss that an operator has accepted, until an operator clears it. Only a ring with hash tags needs
+    /// that: there, the keys that remain may hold part of a transaction.
+    pub(crate) fn note_accepted_loss(&self, view: &NodeView, slots: impl Iterator<Item = Slot>) {
+        if !(view.lookup.as_ref()).is_some_and(|map| map.snapshot().layout.hash_tags()) {
+            return;
+        }
+        let _findings = lock(&self.damage.findings);
+        let mut marks = self.marks.get();
+        let added = slots.filter(|slot| marks.damage.accepted.insert((view.converted, *slot)));
+        let added: Vec<String> = added.map(|slot| slot.to_string()).collect();
+        if !added.is_empty() {
+            warn!(
+                slots = added.join(","),
+                "an operator accepted a loss, so tags may hold part of a transaction"
+            );
+        }
+    }
+
     /// The slots whose live replica is damaged, as of the last [`Self::review_damage`].
     pub(crate) fn damaged_slots(&self) -> BTreeSet<Slot> {
         self.marks.get().damage.unrepaired.slots.clone()
@@ -296,6 +314,7 @@ impl Shared {
         let record = &mut marks.damage;
         (record.unrepaired.slots).retain(|slot| trust.is_old(&view, *slot));
         let had_any = !std::mem::take(&mut record.lost).is_empty()
+            | !std::mem::take(&mut record.accepted).is_empty()
             | record.latest.take().is_some()
             | std::mem::take(&mut record.was_used_while_old);
         record.cause = None;

@@ -1,5 +1,7 @@
 //! Describes damaged records and an overdue scrub to the operator.
 
+use std::collections::BTreeSet;
+
 use annulus_ring::{Epoch, Slot};
 
 use crate::identity::integrity::{DAY_SECONDS, DamageRecord, ScrubProgress};
@@ -34,7 +36,20 @@ pub(super) fn loss(
     ring: &str,
     node: &str,
 ) -> Option<String> {
-    let Some((first, _)) = record.lost.first() else {
+    let describe = |lost: &BTreeSet<(Epoch, Slot)>| {
+        let slots: Vec<Slot> = lost.iter().map(|(_, slot)| *slot).collect();
+        match lost.first()?.0 == converted {
+            true => Some(name(&slots)),
+            false => Some(format!("{} (as numbered at the time)", name(&slots))),
+        }
+    };
+    let Some(slots) = describe(&record.lost) else {
+        if let Some(slots) = describe(&record.accepted) {
+            return Some(format!(
+                "an operator accepted a loss in {slots}, whose tags may hold part of a transaction; \
+                 restore them from a backup, then run `annulus node clear-damage {ring} {node}`"
+            ));
+        }
         return record.was_used_while_old.then(|| {
             format!(
                 "its directory was in use before a peer showed that it is an older copy, so later \
@@ -42,13 +57,8 @@ pub(super) fn loss(
             )
         });
     };
-    let slots = name(&Vec::from_iter(record.lost.iter().map(|(_, slot)| *slot)));
-    let numbering = match *first == converted {
-        true => "",
-        false => " (as numbered at the time)",
-    };
     Some(format!(
-        "damaged records of {slots}{numbering} could not be repaired and may be lost; {}, \
+        "damaged records of {slots} could not be repaired and may be lost; {}, \
          restore them from a backup, then run `annulus node clear-damage {ring} {node}`",
         advice(record)
     ))

@@ -351,6 +351,8 @@ impl TryFrom<v1::Directive> for Directive {
             restart: message.restart,
             service_instance: message.service_instance,
             samples_sizes: message.samples_sizes,
+            feature_level: message.feature_level,
+            accepted_loss: message.accepted_loss.into_iter().map(Slot).collect(),
             dead: (message.dead.into_iter())
                 .filter_map(|handle| u16::try_from(handle).ok().map(Handle))
                 .collect(),

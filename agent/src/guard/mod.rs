@@ -14,13 +14,13 @@ use std::{
     future::Future,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::Duration,
 };
 
 use annulus_proto::v1::{LostSlots, RefillTerms, StoreReset, WarmUpLoss};
-use annulus_ring::{Epoch, Generation, Handle, SessionId, Slot, admission::Verdict};
+use annulus_ring::{Epoch, FeatureLevel, Generation, Handle, SessionId, Slot, admission::Verdict};
 use arc_swap::ArcSwap;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
@@ -185,6 +185,7 @@ struct Inner {
     terms: ArcSwap<RingPolicy>,
     /// Whether the node has had no control stream for longer than `AgentConfig::silence`.
     isolated: AtomicBool,
+    feature_level: AtomicU32,
     window: Window,
     trust: ArcSwap<Trust>,
     requests: Counter,
@@ -215,6 +216,7 @@ impl EpochGuard {
             metrics,
             terms: ArcSwap::from_pointee(RingPolicy::default()),
             isolated: AtomicBool::new(false),
+            feature_level: AtomicU32::new(FeatureLevel::FIRST.0),
             window: Window::default(),
             trust: ArcSwap::default(),
             requests: Counter::default(),
@@ -244,6 +246,19 @@ impl EpochGuard {
     #[must_use]
     pub fn is_cache(&self) -> bool {
         self.terms().may_lose_entries()
+    }
+
+    /// The highest feature level that this node has seen its cluster at.
+    #[must_use]
+    pub fn feature_level(&self) -> FeatureLevel {
+        FeatureLevel(self.inner.feature_level.load(Ordering::Relaxed))
+    }
+
+    /// Only the agent calls this, apart from a store's tests on a detached guard.
+    pub fn raise_feature_level(&self, level: FeatureLevel) {
+        self.inner
+            .feature_level
+            .fetch_max(level.0, Ordering::Relaxed);
     }
 
     /// Whether the ring is exclusive. False until the first view arrives.

@@ -32,6 +32,9 @@ pub(crate) struct DamageRecord {
     pub slot_count: usize,
     /// The replicas that stayed in use with their damage, each with the epoch of its numbering.
     pub lost: BTreeSet<(Epoch, Slot)>,
+    /// Rings with hash tags: the slots whose loss an operator has accepted, as in `lost`.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub accepted: BTreeSet<(Epoch, Slot)>,
     pub latest: Option<LatestDamage>,
     /// What the store could not read, such as a file.
     pub cause: Option<String>,

@@ -55,6 +55,10 @@ pub(crate) struct Directive {
     pub service_instance: Option<String>,
     /// Whether the balancer needs the sizes of this node's slots.
     pub samples_sizes: bool,
+    /// The cluster's feature level, or 0 if the leader did not send it.
+    pub feature_level: u32,
+    /// The slots whose loss an operator has accepted, on a ring with hash tags.
+    pub accepted_loss: Vec<Slot>,
 }
 
 impl Directive {

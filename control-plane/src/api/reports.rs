@@ -304,7 +304,13 @@ fn succeeded(message: v1::Succeeded) -> Result<(BatchId, Vec<NodeId>), ApiError>
 }
 
 /// Encodes a directive. `ring` is the state from which it was computed.
-pub(super) fn directive(directive: Directive, ring: &RingState) -> v1::Directive {
+pub(super) fn directive(
+    directive: Directive,
+    ring: &RingState,
+    level: annulus_ring::FeatureLevel,
+) -> v1::Directive {
+    let removals = ring.forced_removals().filter(|_| ring.config.hash_tags);
+    let lost = removals.flat_map(|(_, removal)| removal.lost.slots());
     let mut batches = directive.batches.into_iter().map(batch);
     v1::Directive {
         everyone_adopted_epoch: directive.everyone_adopted.0,
@@ -316,6 +322,8 @@ pub(super) fn directive(directive: Directive, ring: &RingState) -> v1::Directive
         paused: directive.paused,
         service_instance: directive.service_instance,
         samples_sizes: directive.samples_sizes,
+        feature_level: level.0,
+        accepted_loss: lost.map(|slot| slot.0).collect(),
         restart: Some(v1::RestartStatus {
             ready: directive.ready,
             may_exit: directive.may_exit,

@@ -11431,6 +11431,12 @@ pub struct Directive {
     /// The balancer needs SlotLoad.sizes.
     #[prost(bool, tag = "120")]
     pub samples_sizes: bool,
+    /// The cluster's feature level, which can rise after the welcome.
+    #[prost(uint32, tag = "121")]
+    pub feature_level: u32,
+    /// Rings with hash tags: the slots whose loss an operator has accepted in a running removal.
+    #[prost(uint32, repeated, tag = "122")]
+    pub accepted_loss: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestartStatus {

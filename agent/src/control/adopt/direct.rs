@@ -1,10 +1,10 @@
 //! Applies a directive: sets and lifts seals, and deletes the staging replicas of closed sessions.
 
-use annulus_ring::SessionId;
-use tracing::info;
+use annulus_ring::{FeatureLevel, SessionId};
+use tracing::{info, warn};
 
 use super::{Adopter, Current, StepError};
-use crate::types::directive::Directive;
+use crate::{identity::Identity, simulated, types::directive::Directive};
 
 impl Adopter {
     /// Applies the newest directive, once its epoch is adopted.
@@ -12,6 +12,7 @@ impl Adopter {
         let Some(directive) = self.directive.clone() else {
             return Ok(());
         };
+        self.record_level(directive.feature_level).await;
         let Some(Current { view, own }) = self.current.clone() else {
             return Ok(());
         };
@@ -26,6 +27,12 @@ impl Adopter {
         if directive.restart.is_none_or(|restart| restart.ready) {
             self.shared.restart.get().is_returning = false;
         }
+        let (lost, adopted) = (
+            directive.accepted_loss.iter().copied(),
+            self.shared.guard.view(),
+        );
+        self.shared
+            .note_accepted_loss(&adopted, lost.filter(|slot| adopted.owns(*slot)));
         self.run_batches(&directive, &view, own).await?;
         self.drop_closed_staging(&directive).await?;
         self.shared
@@ -37,6 +44,23 @@ impl Adopter {
             changed
         });
         Ok(())
+    }
+
+    /// Follows an upgrade that was finalized since the handshake. After a failure, as on a full disk, only a restart
+    /// without a leader misses the level.
+    async fn record_level(&mut self, level: u32) {
+        if FeatureLevel(level) <= self.shared.guard.feature_level() {
+            return;
+        }
+        let shared = self.shared.clone();
+        let record = move || {
+            let raise = |known: &mut Identity| known.format = known.format.max(level);
+            shared.identity.update(raise)
+        };
+        if let Ok(Err(error)) = simulated::blocking(record).await {
+            warn!(%error, level, "cannot record the cluster's feature level");
+        }
+        self.shared.guard.raise_feature_level(FeatureLevel(level));
     }
 
     /// Deletes the staging replicas of closed sessions, once all members have adopted their end.

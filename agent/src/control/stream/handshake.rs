@@ -252,6 +252,7 @@ impl ControlStream {
                 .map_err(StepError::from)?
                 .map_err(StepError::from)?;
         }
+        self.shared.guard.raise_feature_level(FeatureLevel(format));
         if format > known.format {
             info!(
                 level = format,

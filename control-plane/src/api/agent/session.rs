@@ -224,7 +224,10 @@ impl Session {
             let directive = self.stream.with_reports(|reports| {
                 annulus_membership::directive(state, known, reports, node)
             })?;
-            Some((known.epoch, reports::directive(directive, known)))
+            Some((
+                known.epoch,
+                reports::directive(directive, known, state.feature_level),
+            ))
         })
     }
 
