@@ -108,8 +108,8 @@ pub fn lookup(path: &str) -> Option<Policy> {
             unbuffered(OPERATORS, Scope::NodeRing)
         }
         ("annulus.shard.v1.Shard", "Read") => unbuffered(&[Node], Scope::NodeRing),
-        ("annulus.kv.v1.Kv", "Get" | "Put" | "Delete" | "Batch")
-        | ("annulus.kv.v1.Export", "ReadPages") => DATA,
+        ("annulus.kv.v1.Kv", "Get" | "Put" | "Delete" | "Batch" | "Txn")
+        | ("annulus.kv.v1.Export", "ReadPages" | "ReadTags" | "ImportTag") => DATA,
         ("grpc.health.v1.Health", "Check" | "List" | "Watch") => read(EVERYONE, Scope::Any),
         (
             "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",

@@ -10,6 +10,7 @@ pub mod backup;
 mod batch;
 pub mod load;
 mod scan;
+mod txn;
 
 use std::time::Duration;
 
@@ -21,7 +22,11 @@ use annulus_ring::{Endpoint, Epoch, NodeId, Position};
 use bytes::Bytes;
 use tonic::{Code, Status};
 
-pub(crate) use self::{batch::Progress, scan::Scan};
+pub use self::txn::{TxnRequest, TxnResult};
+pub(crate) use self::{
+    batch::Progress,
+    scan::{Piece, Scan},
+};
 use crate::{
     limits::{self, LimitError},
     pb::{self, kv_client::KvClient as Stub},

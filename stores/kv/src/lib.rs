@@ -18,15 +18,16 @@
 //!     |              |<-- stored ----------------------------------------|
 //! ```
 //!
-//! The source has three parts. `server` is a data node's API and its write and read paths. [`store`] holds all
+//! The source has four parts. `server` is a data node's API and its write and read paths. [`store`] holds all
 //! replicas of a node, in an ordered [`engine`]. [`client`] routes requests, and has a [`load`] generator that
-//! checks consistency and the export files of [`backup`].
+//! checks consistency and the export files of [`backup`]. `tags` has the [transactions](Tags), which are built from
+//! ordinary records.
 //!
 //! # Limits
 //!
 //! Keys have 1 to 1,024 bytes, values up to 1 MiB, and batches up to 1,000 writes and 4 MiB ([`limits`]).
-//! A node rejects new writes while 16,384 are unacknowledged. The store has no range queries, conditional
-//! writes or expiry.
+//! A node rejects new writes while 16,384 are unacknowledged. Only the keys of a tag have conditional writes
+//! and ordered lists.
 
 pub mod client;
 pub mod limits;
@@ -34,6 +35,7 @@ pub mod refused;
 pub mod store;
 
 mod server;
+mod tags;
 mod wire;
 
 #[cfg(test)]
@@ -50,7 +52,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockW
 pub use annulus_agent::AgentStatus;
 pub use annulus_agent::{CopyLimits, HandOver};
 pub use annulus_security::Limits;
-pub use client::{BatchItem, Error, Found, KvClient, KvClientConfig, WriteOptions, Written};
+pub use client::{
+    BatchItem, Error, Found, KvClient, KvClientConfig, TxnRequest, TxnResult, WriteOptions, Written,
+};
 #[doc(inline)]
 pub use client::{backup, load};
 pub use server::{
@@ -60,6 +64,7 @@ pub use server::{
 };
 #[doc(inline)]
 pub use store::engine;
+pub use tags::{Entry, OwnedTags, Services, Tags, Txn};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -25,6 +25,16 @@ pub struct Refused {
     pub cause: Cause,
 }
 
+impl Refused {
+    /// For the failure of a write that changes nothing visible, whose outcome does not matter to the caller.
+    pub(crate) fn without_effect(self) -> Self {
+        match self.cause {
+            Cause::Unknown(text) => Cause::Unavailable(text).at(self.epoch),
+            _ => self,
+        }
+    }
+}
+
 /// The reason for a refusal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Cause {

@@ -27,6 +27,7 @@ mod read_back;
 mod released;
 mod rows;
 mod scan;
+mod snapshot;
 mod split;
 mod undo;
 mod upgrade;
@@ -60,7 +61,6 @@ use prometheus_client::metrics::{
 };
 use tokio::sync::watch;
 
-pub(crate) use self::writer::Done;
 use self::{
     catalog::{AreaId, Catalog, Role},
     directory::Directory,
@@ -76,6 +76,7 @@ pub use self::{
     downgrade::{Downgrade, downgrade},
     error::OpenError,
 };
+pub(crate) use self::{snapshot::SlotSnapshot, writer::Done};
 use crate::{
     engine::{EngineError, EngineKind, Redb},
     lock, read_lock, write_lock,
@@ -168,6 +169,8 @@ struct Shared {
     fault: watch::Sender<Option<StoreFault>>,
     stats: StoreStats,
     commit_seconds: Histogram,
+    /// What the node shows as its problem.
+    warning: Mutex<Option<String>>,
     /// For tests: a delay before repaired records are stored.
     repairs_late: OnceLock<Duration>,
 }
@@ -352,6 +355,7 @@ impl Store {
             fault: watch::Sender::new(None),
             stats: StoreStats::default(),
             commit_seconds: Histogram::new(exponential_buckets(0.000_25, 2.0, 16)),
+            warning: Mutex::default(),
             repairs_late: OnceLock::new(),
         });
         let writer = start(Committer::new(catalog, shared.clone()))?;
@@ -390,22 +394,29 @@ impl Store {
         self.shared().disk().is_none_or(Disk::takes_deletes)
     }
 
-    /// Admits new records, given as keys and values. Keep the claim until they are stored.
+    /// Admits new records, given as keys and values. Those that `free_space` count as deletes. Keep the claim until they
+    /// are stored.
     pub(crate) fn claim_space<'a>(
         &self,
         records: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
+        free_space: bool,
     ) -> Result<Option<Claim>, StoreError> {
         let (mut count, mut payload, mut delete) = (0, 0, true);
         for (key, value) in records {
             count += 1;
             payload += key.len() + value.as_ref().map_or(0, Bytes::len);
-            delete &= value.is_none();
+            delete &= free_space || value.is_none();
         }
         if !delete && self.shared().pretends_full.load(Relaxed) {
             return Err(StoreError::NoSpace { free_bytes: 0 });
         }
         let disk = self.shared().disk();
         (disk.map(|disk| disk.claim(count, payload, delete))).transpose()
+    }
+
+    /// Sets or clears a problem that `annulus check` shows for this node.
+    pub(crate) fn set_warning(&self, warning: Option<String>) {
+        *lock(&self.shared().warning) = warning;
     }
 
     /// For tests: makes the disk count as full, or as it is measured.
@@ -467,6 +478,22 @@ impl Store {
         self.get_of(slot, Copy::Live, key)
     }
 
+    /// As [`Self::get`], on a blocking thread only if the record is not in memory. Waking that thread costs more than the
+    /// lookup.
+    pub(crate) async fn find_live(
+        &self,
+        slot: Slot,
+        key: &[u8],
+    ) -> Result<Option<Record>, StoreError> {
+        self.check()?;
+        let read = |engine: &Handle, key: &[u8]| Ok(engine.get_from_memory(key));
+        if let Some(record) = scan::get(&self.inner.shared, slot, Copy::Live, key, read)? {
+            return Ok(Some(record));
+        }
+        let key = key.to_vec();
+        self.read(move |store| store.get(slot, &key)).await
+    }
+
     /// Runs a read on a blocking thread, because it may wait for the disk.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
@@ -479,7 +506,7 @@ impl Store {
 
     fn get_of(&self, slot: Slot, copy: Copy, key: &[u8]) -> Result<Option<Record>, StoreError> {
         self.check()?;
-        scan::get(&self.inner.shared, slot, copy, key)
+        scan::get(&self.inner.shared, slot, copy, key, Handle::get)
     }
 
     /// Counts the keys that have a value in a slot's live replica. Scans the whole replica.

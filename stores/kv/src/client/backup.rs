@@ -2,11 +2,14 @@
 //!
 //! An export is a series of linearizable reads, not a snapshot of one instant. A key that does not change
 //! during the export appears exactly once, with its last acknowledged value. Any other key appears at
-//! most once, as a linearizable read could have returned it at some moment of the export.
+//! most once, as a linearizable read could have returned it at some moment of the export. Each tag appears whole,
+//! as one transaction could have read it.
 //!
 //! Memory use is a few MiB per concurrent request, whatever the size of the ring or of a slot.
 
 mod file;
+mod parts;
+mod tags;
 
 use std::{io, num::NonZeroUsize, pin::pin, time::Duration};
 
@@ -15,8 +18,17 @@ use annulus_ring::{ClusterId, Epoch, NodeId, RingName, Slot};
 use futures::{TryStreamExt, stream};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use self::file::{Reader, Writer};
-use crate::{BatchItem, Error, KvClient, WriteOptions, client::Scan, refused::Cause};
+use self::{
+    file::{Block, Reader, Writer},
+    tags::TagImporter,
+};
+use crate::{
+    BatchItem, Error, KvClient, WriteOptions,
+    client::{Piece, Scan},
+    pb,
+    refused::Cause,
+    tags::PARTLY_IMPORTED,
+};
 
 /// The pause before an import resends the writes that a whole batch call could not apply.
 const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -115,13 +127,21 @@ impl Default for Options {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Totals {
-    /// The number of keys.
+    /// The number of keys, including those of tags.
     pub keys: u64,
     /// The size of the keys and values in bytes.
     pub bytes: u64,
+    /// The number of tags.
+    pub tags: u64,
 }
 
 impl Totals {
+    fn add(&mut self, other: Self) {
+        self.keys += other.keys;
+        self.bytes += other.bytes;
+        self.tags += other.tags;
+    }
+
     fn count(&mut self, key: &[u8], value: &[u8]) {
         self.keys += 1;
         self.bytes += (key.len() + value.len()) as u64;
@@ -158,7 +178,7 @@ pub async fn export(
     mut progress: impl FnMut(Totals),
 ) -> Result<Summary, BackupError> {
     let started_at_ms = now_ms();
-    let mut scan = Scan::start(client, options).await?;
+    let mut scan = Scan::start(client, options, true).await?;
     let snapshot = scan.ring.snapshot();
     let summary = Summary {
         cluster_id: snapshot.cluster_id,
@@ -169,9 +189,19 @@ pub async fn export(
         totals: Totals::default(),
     };
     let mut writer = Writer::start(output, summary).await?;
-    while let Some(entries) = scan.next().await? {
-        for entry in entries {
-            writer.push(&entry.key, &entry.value).await?;
+    while let Some(piece) = scan.next().await? {
+        match piece {
+            Piece::Entries(entries) => {
+                for entry in entries {
+                    writer.push(&entry.key, &entry.value).await?;
+                }
+            }
+            Piece::Parts(parts) => {
+                for part in parts {
+                    writer.push_part(&part).await?;
+                }
+            }
+            Piece::Ended(_) => {}
         }
         progress(writer.totals());
     }
@@ -198,17 +228,52 @@ pub async fn verify(
 /// # Errors
 /// As [`export`].
 pub async fn is_empty(client: &KvClient, options: Options) -> Result<bool, BackupError> {
-    let mut scan = Scan::start(client, options).await?;
-    while let Some(entries) = scan.next().await? {
-        if !entries.is_empty() {
-            return Ok(false);
+    let mut scan = Scan::start(client, options, true).await?;
+    loop {
+        match scan.next().await {
+            Ok(None) => return Ok(true),
+            Ok(Some(Piece::Ended(_))) => {}
+            Ok(Some(Piece::Parts(parts))) if parts.iter().all(|part| part.entries.is_empty()) => {}
+            Ok(Some(_)) => return Ok(false),
+            Err(BackupError::Rejected {
+                cause: Cause::Invalid { name, .. },
+                ..
+            }) if name == PARTLY_IMPORTED => {
+                return Ok(false);
+            }
+            Err(error) => return Err(error),
         }
     }
-    Ok(true)
+}
+
+/// Something that an export holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Item<'a> {
+    /// A plain key.
+    Key(&'a [u8]),
+    /// A tag, with all its keys.
+    Tag(&'a [u8]),
+}
+
+/// Deletes all keys of a tag, even if it is partly imported.
+///
+/// # Errors
+/// [`BackupError::Client`]. The tag may then be partly imported, and the call is safe to repeat.
+pub async fn clear_tag(client: &KvClient, tag: &[u8], options: Options) -> Result<(), BackupError> {
+    let part = pb::TagPart {
+        tag: bytes::Bytes::copy_from_slice(tag),
+        entries: Vec::new(),
+        is_first: true,
+        is_last: true,
+    };
+    TagImporter::new(client, options)
+        .write(vec![part])
+        .await
+        .map(drop)
 }
 
 /// Writes the keys of an export to the client's ring. They replace existing values, and other keys stay;
-/// see [`is_empty`]. Calls `progress` with the amount acknowledged so far.
+/// see [`is_empty`]. Each of its tags replaces the ring's as a whole, and refuses transactions meanwhile. Calls `progress` with the amount acknowledged so far.
 ///
 /// Each block is checked before it is written. To write nothing from a damaged file, call [`verify`] first.
 ///
@@ -218,42 +283,78 @@ pub async fn import(
     client: &KvClient,
     input: impl AsyncRead + Unpin,
     options: Options,
+    progress: impl FnMut(Totals),
+) -> Result<Summary, BackupError> {
+    import_selected(client, input, options, |_| true, progress).await
+}
+
+/// As [`import`], for the items that are `wanted`. The result still describes the whole file.
+///
+/// # Errors
+/// As for [`import`].
+pub async fn import_selected(
+    client: &KvClient,
+    input: impl AsyncRead + Unpin,
+    options: Options,
+    wanted: impl FnMut(Item<'_>) -> bool,
     mut progress: impl FnMut(Totals),
 ) -> Result<Summary, BackupError> {
     let mut reader = Reader::open(input).await?;
     // A read error ends the stream of blocks, so that the intact ones in flight are still written.
     let mut unreadable = None;
     {
-        let state = (&mut reader, &mut unreadable);
-        let blocks = stream::try_unfold(state, |(reader, unreadable)| async move {
-            let block = reader.next_block().await.unwrap_or_else(|error| {
-                *unreadable = Some(error);
-                None
-            });
-            Ok::<_, BackupError>(block.map(|block| (block, (reader, unreadable))))
-        });
-        let writes = blocks.map_ok(|block| write_block(client, block, options.stall_timeout));
+        let state = (
+            &mut reader,
+            &mut unreadable,
+            TagImporter::new(client, options),
+            wanted,
+        );
+        let blocks = stream::try_unfold(
+            state,
+            |(reader, unreadable, mut tags, mut wanted)| async move {
+                let block = reader.next_block().await.unwrap_or_else(|error| {
+                    *unreadable = Some(error);
+                    None
+                });
+                let block = match block {
+                    None => return Ok::<_, BackupError>(None),
+                    Some(Block::Keys(mut items)) => {
+                        items.retain(|item| wanted(Item::Key(&item.key)));
+                        (items, Totals::default())
+                    }
+                    // A tag can continue in the next block, so these are written one after another.
+                    Some(Block::Tags(mut parts)) => {
+                        parts.retain(|part| wanted(Item::Tag(&part.tag)));
+                        (Vec::new(), tags.write(parts).await?)
+                    }
+                };
+                Ok(Some((block, (reader, unreadable, tags, wanted))))
+            },
+        );
+        let writes = blocks
+            .map_ok(|(items, written)| write_block(client, items, written, options.stall_timeout));
         let mut writes = pin!(writes.try_buffer_unordered(options.concurrency.get()));
         let mut written = Totals::default();
         while let Some(block) = writes.try_next().await? {
-            written.keys += block.keys;
-            written.bytes += block.bytes;
+            written.add(block);
             progress(written);
         }
     }
     unreadable.map_or(Ok(reader.summary), Err)
 }
 
+/// Returns `written` with the items added.
 async fn write_block(
     client: &KvClient,
     mut items: Vec<BatchItem>,
+    mut written: Totals,
     stall_timeout: Duration,
 ) -> Result<Totals, BackupError> {
     let options = WriteOptions {
         deadline: None,
         idempotent: true,
     };
-    let (mut written, mut give_up) = (Totals::default(), Deadline::from(stall_timeout));
+    let mut give_up = Deadline::from(stall_timeout);
     loop {
         let results = client.batch(&items, options).await;
         let (before, mut last_error) = (written, None);

@@ -49,7 +49,7 @@ pub use self::{
 };
 use crate::{
     backup::{BackupError, Options},
-    client::{BatchItem, Error, Found, KvClient, Progress, Scan, WriteOptions},
+    client::{BatchItem, Error, Found, KvClient, Piece, Progress, Scan, WriteOptions},
     limits::{LimitError, MAX_VALUE_BYTES, check_key},
     lock,
 };
@@ -678,9 +678,12 @@ async fn read_ring(
         stall_timeout,
         ..Options::default()
     };
-    let mut scan = Scan::start(client, options).await?;
+    let mut scan = Scan::start(client, options, false).await?;
     let mut stored = HashMap::new();
-    while let Some(entries) = scan.next().await? {
+    while let Some(piece) = scan.next().await? {
+        let Piece::Entries(entries) = piece else {
+            continue;
+        };
         stored.extend(entries.into_iter().map(|entry| (entry.key, entry.value)));
     }
     Ok((scan.ring.epoch(), stored))

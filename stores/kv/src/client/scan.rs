@@ -3,6 +3,8 @@
 //! Slots are read in groups that start on one owner, so that one request covers many small slots. A
 //! slot's cursor advances only with a page that was delivered, so a retry repeats no key.
 
+mod tags;
+
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::{Arc, Mutex},
@@ -38,7 +40,16 @@ const RESPONSE_GRACE: Duration = Duration::from_secs(1);
 /// With several groups for each worker, the workers finish at about the same time.
 const GROUPS_PER_WORKER: usize = 4;
 
-type Pages = Result<Vec<pb::Page>, BackupError>;
+type Pages = Result<Piece, BackupError>;
+
+/// What a scan has read.
+pub(crate) enum Piece {
+    Entries(Vec<pb::Entry>),
+    /// Each tag's parts arrive in order. A tag can begin again before its last part.
+    Parts(Vec<pb::TagPart>),
+    /// This many more slots have been read to their end.
+    Ended(usize),
+}
 
 /// A running read of all slots. Dropping it stops its tasks.
 pub(crate) struct Scan {
@@ -52,7 +63,11 @@ pub(crate) struct Scan {
 }
 
 impl Scan {
-    pub async fn start(client: &KvClient, options: Options) -> Result<Self, BackupError> {
+    pub async fn start(
+        client: &KvClient,
+        options: Options,
+        reads_tags: bool,
+    ) -> Result<Self, BackupError> {
         let ready = client.ring().ready(client.deadline).await;
         ready.map_err(|error| BackupError::Client(Box::new(error.into())))?;
         let ring = client.ring().current().expect("a ready client has a ring");
@@ -69,6 +84,7 @@ impl Scan {
             client: client.clone(),
             first: ring.clone(),
             stall_timeout: options.stall_timeout,
+            reads_tags,
             groups: Mutex::new(interleave(&by_owner, size)),
             pages: sender,
         });
@@ -86,17 +102,17 @@ impl Scan {
         })
     }
 
-    /// The next entries, possibly none. `None` once every slot has been read to its end.
-    pub async fn next(&mut self) -> Result<Option<Vec<pb::Entry>>, BackupError> {
+    /// `None` once every slot has been read to its end.
+    pub async fn next(&mut self) -> Result<Option<Piece>, BackupError> {
         if self.slots_left == 0 {
             return Ok(None);
         }
-        let pages = self.pages.recv().await;
-        let pages = pages.expect("a worker finishes its slots or reports an error")?;
-        self.slots_left -= pages.iter().filter(|page| page.next.is_none()).count();
-        Ok(Some(
-            pages.into_iter().flat_map(|page| page.entries).collect(),
-        ))
+        let piece = self.pages.recv().await;
+        let piece = piece.expect("a worker finishes its slots or reports an error")?;
+        if let Piece::Ended(count) = piece {
+            self.slots_left -= count;
+        }
+        Ok(Some(piece))
     }
 }
 
@@ -118,6 +134,7 @@ struct Cursor {
     redirect: Option<(Epoch, NodeId)>,
     /// The time spent on failed attempts since the slot's last page.
     stalled: Duration,
+    has_tags: bool,
 }
 
 impl Cursor {
@@ -127,6 +144,7 @@ impl Cursor {
             after: None,
             redirect: None,
             stalled: Duration::ZERO,
+            has_tags: false,
         }
     }
 
@@ -166,6 +184,8 @@ struct Shared {
     /// The ring when the scan began, which gives slot numbers their meaning.
     first: Arc<Lookup>,
     stall_timeout: Duration,
+    /// Whether to read tags too, or only plain keys.
+    reads_tags: bool,
     groups: Mutex<VecDeque<Vec<Slot>>>,
     pages: mpsc::Sender<Pages>,
 }
@@ -214,14 +234,16 @@ impl Shared {
             } else {
                 sleep(backoff.next_delay()).await;
             }
-            let (mut pages, mut tried) = (Vec::new(), 0);
+            let (mut entries, mut ended, mut tried) = (Vec::new(), Vec::new(), 0);
             for (mut cursor, attempt) in asked.into_iter().zip(attempts) {
                 tried += usize::from(!matches!(attempt, Attempt::Skipped));
                 match attempt {
                     Attempt::Page(page) => {
-                        (cursor.after, cursor.stalled) = (page.next.clone(), Duration::ZERO);
-                        pages.push(page);
+                        (cursor.after, cursor.stalled) = (page.next, Duration::ZERO);
+                        cursor.has_tags |= page.has_tags && self.reads_tags;
+                        entries.extend(page.entries);
                         if cursor.after.is_none() {
+                            ended.push(cursor);
                             continue;
                         }
                     }
@@ -243,11 +265,21 @@ impl Shared {
             left.append(&mut others);
             // The owner confirms its term for every slot in a request, so ask for few if few fit.
             width = (2 * tried).clamp(1, MAX_EXPORT_SLOTS);
-            if !pages.is_empty() {
-                drop(self.pages.send(Ok(pages)).await);
+            if !entries.is_empty() {
+                self.deliver(Piece::Entries(entries)).await;
             }
+            let count = ended.len();
+            for cursor in ended.into_iter().filter(|cursor| cursor.has_tags) {
+                self.read_tags(cursor).await?;
+            }
+            self.deliver(Piece::Ended(count)).await;
         }
         Ok(())
+    }
+
+    async fn deliver(&self, piece: Piece) {
+        // Sending fails only if the scan was dropped, which also aborts this task.
+        drop(self.pages.send(Ok(piece)).await);
     }
 
     /// The newest ring, provided that its slots still hold the same keys.
@@ -309,6 +341,7 @@ impl Shared {
             numbering: Some(wire::numbering(&self.first.snapshot().layout)),
             slots,
             timeout_ms,
+            reads_tags: true,
         });
         let response = match timeout_at(target.deadline + RESPONSE_GRACE, call).await {
             Ok(Ok(response)) => response.into_inner(),
@@ -341,6 +374,10 @@ impl Shared {
             Some(page_result::Result::Refused(refused)) => refused,
             None => return Ok(Attempt::failed("the node's response is empty")),
         };
+        self.refused(target, refused)
+    }
+
+    fn refused(&self, target: &Target, refused: pb::Refused) -> Result<Attempt, BackupError> {
         self.client.note_refusal(target, &refused);
         let Refused { epoch, cause } = refused.into();
         match &cause {

@@ -133,6 +133,80 @@ pub struct BatchResponse {
     #[prost(message, repeated, tag = "2")]
     pub results: ::prost::alloc::vec::Vec<WriteResult>,
 }
+/// The conditions, reads and lists see the tag as it is before the writes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TxnRequest {
+    #[prost(message, optional, tag = "1")]
+    pub stamp: ::core::option::Option<Stamp>,
+    /// 1 to 200 bytes, without `}`. Keys have 1 to 800 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub tag: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "3")]
+    pub conditions: ::prost::alloc::vec::Vec<Condition>,
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub reads: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(message, repeated, tag = "5")]
+    pub lists: ::prost::alloc::vec::Vec<KeyRange>,
+    /// Applied in order, if every condition holds. At most 512 KiB, where each key counts 16 bytes more.
+    #[prost(message, repeated, tag = "6")]
+    pub writes: ::prost::alloc::vec::Vec<BatchItem>,
+    #[prost(uint32, tag = "7")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Condition {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The value that the key must have. If absent, the key must not exist.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub value: ::core::option::Option<::prost::bytes::Bytes>,
+}
+/// The first `limit` keys that start with `prefix` and are not below `from`, in the order of their bytes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyRange {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub from: ::prost::bytes::Bytes,
+    /// At least 1.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TxnResponse {
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    #[prost(oneof = "txn_response::Result", tags = "2, 3")]
+    pub result: ::core::option::Option<txn_response::Result>,
+}
+/// Nested message and enum types in `TxnResponse`.
+pub mod txn_response {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Result {
+        #[prost(message, tag = "2")]
+        Done(super::TxnResult),
+        #[prost(message, tag = "3")]
+        Refused(super::Refused),
+    }
+}
+/// At most 3 MiB.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TxnResult {
+    /// Whether every condition held, so that the writes were applied.
+    #[prost(bool, tag = "1")]
+    pub succeeded: bool,
+    /// One per key in `reads`, in order. A key that does not exist has no value.
+    #[prost(message, repeated, tag = "2")]
+    pub reads: ::prost::alloc::vec::Vec<BatchItem>,
+    /// One per range in `lists`, in order.
+    #[prost(message, repeated, tag = "3")]
+    pub lists: ::prost::alloc::vec::Vec<Listing>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Listing {
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<Entry>,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadPagesRequest {
     #[prost(message, optional, tag = "1")]
@@ -146,6 +220,9 @@ pub struct ReadPagesRequest {
     pub slots: ::prost::alloc::vec::Vec<SlotCursor>,
     #[prost(uint32, tag = "4")]
     pub timeout_ms: u32,
+    /// The caller acts on `Page.has_tags`. Otherwise a page with tags is rejected, because the export would lack them.
+    #[prost(bool, tag = "5")]
+    pub reads_tags: bool,
 }
 /// The settings that determine a key's slot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -201,6 +278,9 @@ pub struct Page {
     /// An opaque cursor for the next page. Absent on the slot's last page.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub next: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The slot may have tags, which `ReadTags` returns.
+    #[prost(bool, tag = "3")]
+    pub has_tags: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Entry {
@@ -212,6 +292,69 @@ pub struct Entry {
 /// Other slots filled the response. Ask for this one again.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Skipped {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadTagsRequest {
+    #[prost(message, optional, tag = "1")]
+    pub stamp: ::core::option::Option<Stamp>,
+    #[prost(message, optional, tag = "2")]
+    pub numbering: ::core::option::Option<Numbering>,
+    #[prost(uint32, tag = "3")]
+    pub slot: u32,
+    /// The last tag that was received, even from an earlier owner. Empty for the first request.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub after: ::prost::bytes::Bytes,
+    /// That tag was not read to its end, so begin with it, even if it is empty by now.
+    #[prost(bool, tag = "5")]
+    pub repeats_after: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadTagsResponse {
+    /// Empty while the node is still reading.
+    #[prost(message, repeated, tag = "1")]
+    pub parts: ::prost::alloc::vec::Vec<TagPart>,
+    #[prost(message, optional, tag = "2")]
+    pub refused: ::core::option::Option<Refused>,
+    /// The slot has no further tags.
+    #[prost(bool, tag = "3")]
+    pub is_end: bool,
+}
+/// Consecutive keys of one tag, in ascending order.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TagPart {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub tag: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "2")]
+    pub entries: ::prost::alloc::vec::Vec<Entry>,
+    #[prost(bool, tag = "3")]
+    pub is_first: bool,
+    #[prost(bool, tag = "4")]
+    pub is_last: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportTagRequest {
+    #[prost(message, optional, tag = "1")]
+    pub stamp: ::core::option::Option<Stamp>,
+    /// Replaces the tag's keys from `from` up to its last entry, or in the last part to the tag's end.
+    #[prost(message, optional, tag = "2")]
+    pub part: ::core::option::Option<TagPart>,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub from: ::prost::bytes::Bytes,
+    /// A random number other than 0, the same in all requests of one import of the tag.
+    #[prost(uint64, tag = "4")]
+    pub import_id: u64,
+    #[prost(uint32, tag = "5")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportTagResponse {
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    #[prost(message, optional, tag = "2")]
+    pub refused: ::core::option::Option<Refused>,
+    /// The range had too many keys for one request. Send the rest of the part, with this as `from`.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub next: ::core::option::Option<::prost::bytes::Bytes>,
+}
 /// Why a request was not served. Every cause but `unknown` means that the request had no effect.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Refused {
@@ -598,6 +741,26 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("annulus.kv.v1.Kv", "Batch"));
             self.inner.unary(req, path, codec).await
         }
+        /// Runs one serializable transaction on the keys of a tag, which are separate from the keys of the calls above. Send it
+        /// to the owner of the tag. It needs a durable ring with hash tags, and feature level 8.
+        pub async fn txn(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TxnRequest>,
+        ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/annulus.kv.v1.Kv/Txn");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("annulus.kv.v1.Kv", "Txn"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -631,6 +794,12 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::BatchRequest>,
         ) -> std::result::Result<tonic::Response<super::BatchResponse>, tonic::Status>;
+        /// Runs one serializable transaction on the keys of a tag, which are separate from the keys of the calls above. Send it
+        /// to the owner of the tag. It needs a durable ring with hash tags, and feature level 8.
+        async fn txn(
+            &self,
+            request: tonic::Request<super::TxnRequest>,
+        ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status>;
     }
     /// Reads and writes, sent by clients and by nodes that forward a request.
     #[derive(Debug)]
@@ -881,6 +1050,49 @@ pub mod kv_server {
                     };
                     Box::pin(fut)
                 }
+                "/annulus.kv.v1.Kv/Txn" => {
+                    #[allow(non_camel_case_types)]
+                    struct TxnSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::TxnRequest>
+                    for TxnSvc<T> {
+                        type Response = super::TxnResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TxnRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::txn(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TxnSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -933,7 +1145,7 @@ pub mod export_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Reads whole slots for a backup. Callers need the same access as for `Kv`. Versions 0.1.0 and 0.1.1
+    /// Reads whole slots for a backup, and restores tags. Callers need the same access as for `Kv`. Versions 0.1.0 and 0.1.1
     /// lack this service.
     #[derive(Debug, Clone)]
     pub struct ExportClient<T> {
@@ -1041,6 +1253,56 @@ pub mod export_client {
                 .insert(GrpcMethod::new("annulus.kv.v1.Export", "ReadPages"));
             self.inner.unary(req, path, codec).await
         }
+        /// Reads the tags of one slot, each from one snapshot. The stream ends early with a refusal.
+        pub async fn read_tags(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadTagsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ReadTagsResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.kv.v1.Export/ReadTags",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("annulus.kv.v1.Export", "ReadTags"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Replaces a range of a tag's keys. The tag refuses transactions from an import's first request until its last.
+        pub async fn import_tag(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ImportTagRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ImportTagResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.kv.v1.Export/ImportTag",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("annulus.kv.v1.Export", "ImportTag"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1066,8 +1328,27 @@ pub mod export_server {
             tonic::Response<super::ReadPagesResponse>,
             tonic::Status,
         >;
+        /// Server streaming response type for the ReadTags method.
+        type ReadTagsStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ReadTagsResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Reads the tags of one slot, each from one snapshot. The stream ends early with a refusal.
+        async fn read_tags(
+            &self,
+            request: tonic::Request<super::ReadTagsRequest>,
+        ) -> std::result::Result<tonic::Response<Self::ReadTagsStream>, tonic::Status>;
+        /// Replaces a range of a tag's keys. The tag refuses transactions from an import's first request until its last.
+        async fn import_tag(
+            &self,
+            request: tonic::Request<super::ImportTagRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ImportTagResponse>,
+            tonic::Status,
+        >;
     }
-    /// Reads whole slots for a backup. Callers need the same access as for `Kv`. Versions 0.1.0 and 0.1.1
+    /// Reads whole slots for a backup, and restores tags. Callers need the same access as for `Kv`. Versions 0.1.0 and 0.1.1
     /// lack this service.
     #[derive(Debug)]
     pub struct ExportServer<T> {
@@ -1173,6 +1454,95 @@ pub mod export_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadPagesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/annulus.kv.v1.Export/ReadTags" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadTagsSvc<T: Export>(pub Arc<T>);
+                    impl<
+                        T: Export,
+                    > tonic::server::ServerStreamingService<super::ReadTagsRequest>
+                    for ReadTagsSvc<T> {
+                        type Response = super::ReadTagsResponse;
+                        type ResponseStream = T::ReadTagsStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadTagsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Export>::read_tags(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadTagsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/annulus.kv.v1.Export/ImportTag" => {
+                    #[allow(non_camel_case_types)]
+                    struct ImportTagSvc<T: Export>(pub Arc<T>);
+                    impl<T: Export> tonic::server::UnaryService<super::ImportTagRequest>
+                    for ImportTagSvc<T> {
+                        type Response = super::ImportTagResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ImportTagRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Export>::import_tag(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ImportTagSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

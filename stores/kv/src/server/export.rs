@@ -1,4 +1,4 @@
-//! The `Export` gRPC service, which reads the slots that this node owns page by page.
+//! The `Export` gRPC service, which reads the slots that this node owns page by page, and restores tags.
 
 use std::sync::Arc;
 
@@ -9,18 +9,19 @@ use annulus_agent::{
 };
 use annulus_ring::Slot;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::{future::join_all, stream::BoxStream};
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    limits::MAX_EXPORT_SLOTS,
+    limits::{MAX_EXPORT_SLOTS, check_tag},
     pb::{self, export_server::Export, page_result},
     refused::{Cause, RENUMBERED, Refused},
     server::{
         node::Node,
         service::{RequestMeta, result_label},
     },
+    tags::records::is_reserved,
     wire,
 };
 
@@ -89,7 +90,8 @@ impl ExportService {
             page
         };
         // Tombstones are waited for too: an unacknowledged one hides an acknowledged value.
-        node.finish_read(&admission, &lane, &page.records, meta.deadline)
+        let found: Vec<_> = page.records.iter().map(|record| record.version).collect();
+        node.finish_read(&admission, &lane, found, meta.deadline)
             .await?;
         node.guard
             .view()
@@ -113,9 +115,15 @@ impl ExportService {
     }
 }
 
+fn has_tags(page: &Page) -> bool {
+    page.records.iter().any(|record| is_reserved(&record.key))
+}
+
 fn page_result(read: Result<Option<Page>, Refused>) -> pb::PageResult {
     let result = match read {
-        Ok(Some(page)) => {
+        Ok(Some(mut page)) => {
+            let has_tags = has_tags(&page);
+            page.records.retain(|record| !is_reserved(&record.key));
             let entries = page.records.into_iter().filter_map(|record| {
                 let key = record.key;
                 record.value.map(|value| pb::Entry { key, value })
@@ -123,6 +131,7 @@ fn page_result(read: Result<Option<Page>, Refused>) -> pb::PageResult {
             page_result::Result::Page(pb::Page {
                 entries: entries.collect(),
                 next: page.next,
+                has_tags,
             })
         }
         Ok(None) => page_result::Result::Skipped(pb::Skipped {}),
@@ -135,6 +144,45 @@ fn page_result(read: Result<Option<Page>, Refused>) -> pb::PageResult {
 
 #[tonic::async_trait]
 impl Export for ExportService {
+    type ReadTagsStream = BoxStream<'static, Result<pb::ReadTagsResponse, Status>>;
+
+    async fn read_tags(
+        &self,
+        request: Request<pb::ReadTagsRequest>,
+    ) -> Result<Response<Self::ReadTagsStream>, Status> {
+        let request = request.into_inner();
+        let after = Some(request.after).filter(|tag| !tag.is_empty());
+        let place = RequestMeta::new(&self.0, request.stamp, 0).and_then(|meta| {
+            let checked = after.as_deref().map_or(Ok(()), check_tag);
+            checked.map_err(|error| Cause::from(error).at(self.0.epoch()))?;
+            self.place(&meta.stamp, request.numbering.as_ref(), Slot(request.slot))
+        });
+        let responses = self.0.export_tags(place, after, request.repeats_after);
+        Ok(Response::new(Box::pin(responses)))
+    }
+
+    async fn import_tag(
+        &self,
+        request: Request<pb::ImportTagRequest>,
+    ) -> Result<Response<pb::ImportTagResponse>, Status> {
+        let request = request.into_inner();
+        let imported = match RequestMeta::new(&self.0, request.stamp.clone(), request.timeout_ms) {
+            Ok(meta) => self.0.import_tag(&meta, request).await,
+            Err(refused) => Err(refused),
+        };
+        self.0.metrics.count("import", result_label(&imported));
+        let (next, refused) = match imported {
+            Ok(next) => (next, None),
+            Err(refused) => (None, Some(refused.into())),
+        };
+        let epoch = self.0.epoch().0;
+        Ok(Response::new(pb::ImportTagResponse {
+            epoch,
+            refused,
+            next,
+        }))
+    }
+
     async fn read_pages(
         &self,
         request: Request<pb::ReadPagesRequest>,
@@ -154,7 +202,12 @@ impl Export for ExportService {
             reads.push(async move {
                 let meta = meta.as_ref().map_err(Refused::clone)?;
                 let place = self.place(&meta.stamp, numbering, Slot(cursor.slot))?;
-                self.read(meta, place, cursor.after, room).await
+                let page = self.read(meta, place, cursor.after, room).await?;
+                if !request.reads_tags && page.as_ref().is_some_and(has_tags) {
+                    let message = "the ring has tags, which this client would leave out of its export; upgrade it";
+                    return Err(Cause::invalid("HasTags", message).at(self.0.epoch()));
+                }
+                Ok(page)
             });
         }
         let mut results = Vec::with_capacity(count);

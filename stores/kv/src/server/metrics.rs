@@ -11,7 +11,7 @@ use crate::store::Store;
 /// The labels of the request counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Request {
-    /// The operation: `get`, `put`, `delete`, `batch` or `export`.
+    /// The operation: `get`, `put`, `delete`, `batch`, `export`, `txn`, `import`, or a service's `tag_read` or `tag_write`.
     pub op: &'static str,
     /// The result: `ok`, `forwarded` or a [`crate::refused::Cause::kind`].
     pub result: &'static str,
@@ -32,6 +32,10 @@ pub struct Metrics {
     pub replicate_refused: Counter,
     /// Requests sent to confirm ownership for linearizable reads.
     pub confirm_rounds: Counter,
+    /// Heads of tags that were written out as rows.
+    pub spills: Counter,
+    /// Transactions that were refused because they would have waited too long for their turn.
+    pub overloaded: Counter,
 }
 
 impl Metrics {
@@ -66,6 +70,16 @@ impl Metrics {
             "confirm_rounds",
             "Ownership confirmation requests",
             self.confirm_rounds.clone(),
+        );
+        of.register(
+            "tag_spills",
+            "Times that a tag's recent changes were written out as rows",
+            self.spills.clone(),
+        );
+        of.register(
+            "overloaded_transactions",
+            "Transactions refused because they would wait too long",
+            self.overloaded.clone(),
         );
         of.register(
             "commits",

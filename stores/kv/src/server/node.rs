@@ -24,6 +24,7 @@ use crate::{
     read_lock,
     server::{backpressure, full_peers::FullPeers, lane::Lanes, peers::PeerQueues},
     store::Store,
+    tags::Transactions,
     write_lock,
 };
 
@@ -74,6 +75,7 @@ pub(crate) struct Node {
     pub channels: Channels,
     pub lanes: Lanes,
     pub full_peers: FullPeers,
+    pub transactions: Transactions,
     pub metrics: Metrics,
     /// The number of unacknowledged writes.
     pub pending: AtomicUsize,
@@ -97,6 +99,7 @@ impl Node {
             settings,
             lanes: Lanes::default(),
             full_peers: FullPeers::default(),
+            transactions: Transactions::default(),
             metrics: Metrics::default(),
             pending: AtomicUsize::new(0),
             batch_window: Semaphore::new(backpressure::WINDOW),
@@ -116,14 +119,14 @@ impl Node {
     }
 
     /// Runs a task until the node stops. Can be called from threads outside the runtime.
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let (stop, health) = (self.stop.clone(), self.health.clone());
         let task = async move {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
                 ended = AssertUnwindSafe(task).catch_unwind() => if ended.is_err() {
-                    health.fail("a replication task panicked".to_owned());
+                    health.fail("a background task panicked".to_owned());
                 }
             }
         };

@@ -90,7 +90,7 @@ struct Queue {
 impl Queue {
     fn push(&mut self, write: Arc<Write>) {
         self.bytes += write.record.payload_bytes();
-        self.has_new_deletes |= write.record.value.is_none();
+        self.has_new_deletes |= write.kind == Kind::Delete;
         self.ready.push_back(write);
         self.shorten_after = self.shorten_after.saturating_sub(1);
         let full = self.ready.len() + self.later.len() > QUEUE_ITEMS || self.bytes > QUEUE_BYTES;
@@ -310,7 +310,7 @@ impl Node {
         let _ = tokio::time::timeout(FULL_POLL_INTERVAL, delete_queued).await;
         let view = self.guard.view();
         queues.writes().take_only(|write| {
-            (takes_deletes && write.record.value.is_none())
+            (takes_deletes && write.kind == Kind::Delete)
                 || write.needs_full_peer(&self.full_peers, &view)
         })
     }

@@ -50,7 +50,7 @@ impl Node {
         let admission = self.guard.admit(place, stamp, Intent::ReadExact).await?;
         let (admission, lane) = self.begin_read(admission, deadline).await?;
         let answer = self.look_up(key, &admission).await?;
-        let found = answer.record.as_slice();
+        let found = answer.record.as_ref().map(|record| record.version);
         self.finish_read(&admission, &lane, found, deadline).await?;
         if let (Some(shadow), Some(record)) = (&self.settings.shadow, &answer.record) {
             shadow.read(admission.slot, record);
@@ -82,7 +82,7 @@ impl Node {
         &self,
         admission: &Admission,
         lane: &Lane,
-        found: &[Record],
+        found: impl IntoIterator<Item = Position>,
         deadline: Instant,
     ) -> Result<(), Refused> {
         let stale = |epoch| Cause::Stale { nodes: Vec::new() }.at(epoch);
@@ -92,8 +92,8 @@ impl Node {
         {
             return Err(stale(self.epoch()));
         }
-        for Record { version, .. } in found {
-            match lane.status_of(admission.reign, *version) {
+        for version in found {
+            match lane.status_of(admission.reign, version) {
                 RecordStatus::Acknowledged => {}
                 RecordStatus::Closed => return Err(stale(self.epoch())),
                 RecordStatus::Pending(write) => self
@@ -126,9 +126,7 @@ impl Node {
         let refuse = |error: StoreError| Cause::from(error).at(epoch);
         // Read the watermark first, so that the record is at least as new as the watermark claims.
         let watermark = self.store.watermark(slot, Copy::Live).map_err(refuse)?.held;
-        let key = key.to_vec();
-        let record = self.store.read(move |store| store.get(slot, &key));
-        let record = record.await.map_err(refuse)?;
+        let record = self.store.find_live(slot, key).await.map_err(refuse)?;
         self.check_trusted(slot)?;
         Ok(Answer {
             record,

@@ -15,7 +15,7 @@ use annulus_ring::Slot;
 
 use crate::{
     refused::{Cause, Refused},
-    server::{lane::Lane, node::Node, write::Write},
+    server::{full_peers::Kind, lane::Lane, node::Node, write::Write},
 };
 
 /// A cache ring does not seal a handover, so the previous owner cannot finish its writes.
@@ -72,7 +72,10 @@ impl Node {
         let records = records.map_err(|error| refuse(error.into()))?;
         let unconfirmed: Vec<_> = records
             .into_iter()
-            .map(|record| Write::new(lane.clone(), record, admission.clone()))
+            .map(|record| {
+                let kind = Kind::of([&record.value].into_iter());
+                Write::new(lane.clone(), record, kind, admission.clone())
+            })
             .collect();
         self.pending.fetch_add(unconfirmed.len(), Ordering::Relaxed);
         let former = lane.open(reign, held, &unconfirmed);

@@ -77,7 +77,8 @@ impl Node {
         if has_all.map_err(refuse)? {
             return Ok(());
         }
-        let claim = (self.store).claim_space(records.iter().map(|one| (&one.key, &one.value)));
+        let claim =
+            (self.store).claim_space(records.iter().map(|one| (&one.key, &one.value)), false);
         let _claim = match claim {
             Err(error) if !needed => return Err(refuse(error.into())),
             claim => claim,

@@ -6,6 +6,7 @@ use annulus_agent::{
     AgentConfig, AgentError, AgentStatus, BindError, EpochGuard, HandOver, NodeServer, Services,
     grpc::Addressed,
 };
+use annulus_client::Client;
 use annulus_ring::{Endpoint, NameError};
 use annulus_security::{Gate, Limits};
 use futures::{FutureExt, Stream, future::BoxFuture};
@@ -19,6 +20,7 @@ use crate::{
     config::KvConfig,
     limits::MAX_MESSAGE_BYTES,
     pb::{self, export_server::ExportServer, kv_server::KvServer, replica_server::ReplicaServer},
+    refused::Cause,
     server::{
         export::ExportService,
         node::{Node, Settings},
@@ -26,10 +28,15 @@ use crate::{
         service::KvService,
     },
     store::{OpenError, Store, StoreFault, StoreOptions},
+    tags::{WRONG_KIND, check_supported},
 };
 
 /// The agent's folder in the data directory.
 const AGENT_DIR: &str = "agent";
+/// How often a node with services checks that it can run transactions.
+const SUPPORT_INTERVAL: Duration = Duration::from_millis(250);
+
+type Setup = Box<dyn FnOnce(&mut crate::Services) + Send>;
 
 /// Why a data node did not start.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +48,9 @@ pub enum StartError {
     /// The agent did not start.
     #[error(transparent)]
     Agent(#[from] AgentError),
+    /// The endpoints of the control plane are invalid.
+    #[error(transparent)]
+    Client(#[from] annulus_client::ConfigError),
     /// The certificate has expired, or is not for this node.
     #[error(transparent)]
     Tls(#[from] annulus_security::Error),
@@ -119,13 +129,27 @@ impl Server {
         limits: Limits,
         options: StoreOptions,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Self::listen(config, limits, options).boxed()
+        Self::listen(config, limits, options, None).boxed()
+    }
+
+    /// Starts a node that also runs the services that `setup` adds. The crate `annulus-node` adds flags, joining,
+    /// signals and the [check of the ring](Self::unsuitable_ring) to this.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub fn start_with_services(
+        config: KvConfig,
+        options: StoreOptions,
+        setup: impl FnOnce(&mut crate::Services) + Send + 'static,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Self::listen(config, Limits::default(), options, Some(Box::new(setup))).boxed()
     }
 
     async fn listen(
         config: KvConfig,
         limits: Limits,
         options: StoreOptions,
+        setup: Option<Setup>,
     ) -> Result<Self, StartError> {
         let bound = NodeServer::bind(config.listen, config.advertise.clone()).await;
         let (listener, address, endpoint) = bound.map_err(|error| match error {
@@ -144,13 +168,55 @@ impl Server {
         agent.check_listener(address).map_err(AgentError::from)?;
         let gate = agent.gate(limits)?;
         let store = open_store(&config, options).await?;
-        let started = Self::assemble(&config, gate, endpoint, store, address)?;
-        let Self { node, server, .. } = &started;
-        server.serve(listener, services(routes(node)), || ready(Ok(())));
+        let mut started = Self::assemble(&config, gate, endpoint, store, address)?;
+        let mut served = services(routes(&started.node));
+        if let Some(setup) = setup {
+            served = started.add_services(&config, served, setup)?;
+        }
+        let server = &started.server;
+        server.serve(listener, served, || ready(Ok(())));
         if let Some(listener) = metrics_listener {
             server.serve_metrics(listener);
         }
         Ok(started)
+    }
+
+    fn add_services(
+        &mut self,
+        config: &KvConfig,
+        own: Services,
+        setup: Setup,
+    ) -> Result<Services, StartError> {
+        let client = Client::builder(&config.ring)
+            .endpoints(&config.control)
+            .dial(config.dial.clone())
+            .name(format!("node {}", config.node_id));
+        let mut services = crate::Services::new(&self.node, client.connect_lazy()?, own);
+        setup(&mut services);
+        let measured = self.node.clone();
+        self.server.add_metrics(
+            |registry| services.layer.register(registry),
+            move || measured.measure(),
+        );
+        self.node.spawn(report_unsupported(self.node.clone()));
+        Ok(services.served)
+    }
+
+    /// Waits until the node has a ring of a kind that has transactions. A node with services must not join another.
+    pub async fn has_suitable_ring(&self) {
+        while !matches!(ring_kind(&self.node), Some(Ok(()))) {
+            tokio::time::sleep(SUPPORT_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the node has a ring that can never have transactions, and returns the reason.
+    pub async fn unsuitable_ring(&self) -> String {
+        loop {
+            if let Some(Err(reason)) = ring_kind(&self.node) {
+                return reason;
+            }
+            tokio::time::sleep(SUPPORT_INTERVAL).await;
+        }
     }
 
     /// Starts a node on an open store and the caller's connections, such as a simulated network. The node
@@ -288,6 +354,26 @@ impl Server {
             self.server.shutdown().await;
             self.node.stop().await;
         })
+    }
+}
+
+/// Whether the node's ring is of a kind that has transactions. `None` until the node has received it.
+fn ring_kind(node: &Node) -> Option<Result<(), String>> {
+    match check_supported(&node.guard) {
+        Err(Cause::Invalid { name, message }) if name == WRONG_KIND => Some(Err(message)),
+        Ok(()) | Err(Cause::Invalid { .. }) => Some(Ok(())),
+        Err(_) => None,
+    }
+}
+
+/// Shows in `annulus check` why a node's services cannot run transactions.
+async fn report_unsupported(node: Arc<Node>) {
+    loop {
+        node.store.set_warning(match check_supported(&node.guard) {
+            Err(Cause::Invalid { message, .. }) => Some(format!("its services fail: {message}")),
+            _ => None,
+        });
+        tokio::time::sleep(SUPPORT_INTERVAL).await;
     }
 }
 

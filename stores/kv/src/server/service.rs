@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use annulus_agent::guard::{NodeView, Place};
 use annulus_client::{Addressee, explain, security::KeptChannel};
-use annulus_ring::{NodeId, Position};
+use annulus_ring::{NodeId, Position, Slot};
 use futures::future::join_all;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -14,11 +14,12 @@ use crate::{
     pb::{self, kv_client::KvClient, kv_server::Kv},
     refused::{Cause, Refused, WRONG_RING, reconnect_if_misdirected, refused_at_gate},
     server::{node::Node, read::Answer, write::Item},
+    tags::records::check_unreserved,
     wire,
 };
 
 /// The timeout of a request that sets none, and the upper limit for one that does.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a request waits for a handover to finish. This node learns the new owner before most clients
 /// do, so forwarding the request is faster than a client's retry.
@@ -86,16 +87,16 @@ fn next_hop(refused: &Refused, hops: u32, view: &NodeView) -> Option<NodeId> {
     (hops < MAX_HOPS && owner != view.node).then_some(owner)
 }
 
-/// Whether the current ownership term of the slot of `key` is sealed.
-fn is_sealed(view: &NodeView, key: &[u8]) -> bool {
-    view.slot(key)
-        .is_some_and(|slot| view.seals.get(&slot) == Some(&view.reign(slot)))
+/// Whether the slot's current ownership term is sealed.
+pub(crate) fn is_sealed(view: &NodeView, slot: Slot) -> bool {
+    view.seals.get(&slot) == Some(&view.reign(slot))
 }
 
 impl KvService {
     /// Finds the slot of a validated key. All nodes of a ring hash keys alike.
     fn place(&self, key: &[u8]) -> Result<Place, Refused> {
         let view = self.0.guard.view();
+        check_unreserved(key).map_err(|error| Cause::from(error).at(view.epoch()))?;
         view.locate(key).ok_or_else(|| {
             let text =
                 "this node has not received the ring's replica sets yet; retry shortly".to_owned();
@@ -162,7 +163,9 @@ impl KvService {
         };
         let mut views = self.0.guard.changes();
         // An epoch may commit only other batches, and leave this slot sealed.
-        let has_ended = |view: &Arc<NodeView>| view.epoch() > epoch && !is_sealed(view, key);
+        let has_ended = |view: &Arc<NodeView>| {
+            view.epoch() > epoch && !view.slot(key).is_some_and(|slot| is_sealed(view, slot))
+        };
         let ended = async { views.wait_for(has_ended).await.is_ok() };
         let wait_limit = self.0.settings.handover_wait.unwrap_or(HANDOVER_WAIT);
         let until = meta.deadline.min(Instant::now() + wait_limit);
@@ -206,25 +209,34 @@ impl KvService {
     ) -> Option<pb::WriteResponse> {
         let client = self.client(view, owner).ok()?;
         let answer = wire::send_write(client, meta.forwarded(view), item);
-        // The owner responds by the deadline even if the write times out, so wait only a little longer.
-        let wait_limit = meta.deadline + Duration::from_secs(1);
-        let unknown = |text: String| {
-            let refused = Cause::Unknown(format!("forwarded to {owner}: {text}")).at(view.epoch());
-            Some(write_response(view.epoch().0, Err(refused)))
+        let response = match forwarded(meta, view, owner, answer).await? {
+            Ok(response) => response,
+            Err(unknown) => return Some(write_response(view.epoch().0, Err(unknown))),
         };
-        match tokio::time::timeout_at(wait_limit, answer).await {
-            Ok(Ok(response)) => {
-                let response = response.into_inner();
-                if let Some(refused) = response.result.as_ref().and_then(wire::refusal) {
-                    self.note_refusal(view, owner, refused);
-                }
-                Some(response)
-            }
-            Ok(Err(status)) if explain::never_sent(&status) => None,
-            Ok(Err(status)) if refused_at_gate(&status).is_some() => None,
-            Ok(Err(status)) => unknown(explain::status(&status)),
-            Err(_) => unknown("no response".to_owned()),
+        if let Some(refused) = response.result.as_ref().and_then(wire::refusal) {
+            self.note_refusal(view, owner, refused);
         }
+        Some(response)
+    }
+
+    /// As [`Self::forward_write`], for a transaction.
+    async fn forward_txn(
+        &self,
+        meta: &RequestMeta,
+        view: &NodeView,
+        owner: &NodeId,
+        mut request: pb::TxnRequest,
+    ) -> Option<pb::TxnResponse> {
+        (request.stamp, request.timeout_ms) = meta.forwarded(view);
+        let (mut client, is_read) = (self.client(view, owner).ok()?, request.writes.is_empty());
+        let response = match forwarded(meta, view, owner, client.txn(request)).await? {
+            Ok(response) => response,
+            Err(unknown) => return (!is_read).then(|| txn_response(view.epoch().0, Err(unknown))),
+        };
+        if let Some(pb::txn_response::Result::Refused(refused)) = &response.result {
+            self.note_refusal(view, owner, refused);
+        }
+        Some(response)
     }
 
     async fn read(
@@ -281,6 +293,38 @@ impl KvService {
                 .map(|ordinal| (ordinal, Err(refused.clone())))
                 .collect(),
         }
+    }
+}
+
+/// Waits for the owner's response to a forwarded write. Returns `None` if the owner certainly did not execute it.
+async fn forwarded<T>(
+    meta: &RequestMeta,
+    view: &NodeView,
+    owner: &NodeId,
+    answer: impl Future<Output = Result<Response<T>, Status>>,
+) -> Option<Result<T, Refused>> {
+    // The owner responds by the deadline even if the write times out, so wait only a little longer.
+    let wait_limit = meta.deadline + Duration::from_secs(1);
+    let why = match tokio::time::timeout_at(wait_limit, answer).await {
+        Ok(Ok(response)) => return Some(Ok(response.into_inner())),
+        Ok(Err(status)) if explain::never_sent(&status) => return None,
+        Ok(Err(status)) if refused_at_gate(&status).is_some() => return None,
+        Ok(Err(status)) => explain::status(&status),
+        Err(_) => "no response".to_owned(),
+    };
+    Some(Err(
+        Cause::Unknown(format!("forwarded to {owner}: {why}")).at(view.epoch())
+    ))
+}
+
+fn txn_response(epoch: u64, done: Result<pb::TxnResult, Refused>) -> pb::TxnResponse {
+    let result = match done {
+        Ok(result) => pb::txn_response::Result::Done(result),
+        Err(refused) => pb::txn_response::Result::Refused(refused.into()),
+    };
+    pb::TxnResponse {
+        epoch,
+        result: Some(result),
     }
 }
 
@@ -375,6 +419,34 @@ impl Kv for KvService {
         let meta = RequestMeta::new(&self.0, request.stamp, request.timeout_ms);
         let written = self.write_or_forward("delete", meta, (request.key, None));
         Ok(Response::new(written.await))
+    }
+
+    async fn txn(
+        &self,
+        request: Request<pb::TxnRequest>,
+    ) -> Result<Response<pb::TxnResponse>, Status> {
+        let request = Arc::new(request.into_inner());
+        let meta = RequestMeta::new(&self.0, request.stamp.clone(), request.timeout_ms);
+        let done = match &meta {
+            Ok(meta) => {
+                let run = || self.0.txn(meta, request.clone());
+                self.retry_after_handover(meta, &request.tag, run).await
+            }
+            Err(refused) => Err(refused.clone()),
+        };
+        if let (Ok(meta), Err(refused)) = (&meta, &done) {
+            let view = self.0.guard.view();
+            if let Some(owner) = next_hop(refused, meta.stamp.hops, &view)
+                && let Some(response) = self
+                    .forward_txn(meta, &view, &owner, Arc::unwrap_or_clone(request))
+                    .await
+            {
+                self.0.metrics.count("txn", "forwarded");
+                return Ok(Response::new(response));
+            }
+        }
+        self.0.metrics.count("txn", result_label(&done));
+        Ok(Response::new(txn_response(self.0.epoch().0, done)))
     }
 
     async fn batch(

@@ -38,6 +38,8 @@ const MAX_PENDING: usize = 16_384;
 pub(crate) struct Write {
     pub lane: Arc<Lane>,
     pub record: Record,
+    /// A tag's head has a value even if its transaction only deletes.
+    pub kind: Kind,
     /// The ownership term in which the write is replicated.
     pub term: Epoch,
     state: Mutex<State>,
@@ -61,7 +63,12 @@ enum Phase {
 }
 
 impl Write {
-    pub fn new(lane: Arc<Lane>, record: Record, admission: Arc<Admission>) -> Arc<Self> {
+    pub fn new(
+        lane: Arc<Lane>,
+        record: Record,
+        kind: Kind,
+        admission: Arc<Admission>,
+    ) -> Arc<Self> {
         let term = admission.reign;
         let state = State {
             phase: Phase::Pending,
@@ -71,6 +78,7 @@ impl Write {
         Arc::new(Self {
             lane,
             record,
+            kind,
             term,
             state: Mutex::new(state),
             settled: Notify::new(),
@@ -91,9 +99,13 @@ impl Write {
         !matches!(self.state().phase, Phase::Pending)
     }
 
+    pub fn has_failed(&self) -> bool {
+        matches!(self.state().phase, Phase::Failed(_))
+    }
+
     /// Whether the write is pending, and has no quorum without a replica whose disk is full.
     pub fn needs_full_peer(&self, full: &FullPeers, view: &NodeView) -> bool {
-        let (state, kind) = (self.state(), Kind::of([&self.record.value].into_iter()));
+        let (state, kind) = (self.state(), self.kind);
         (state.admission.as_ref())
             .is_some_and(|one| full.are_needed(view, one, kind, &state.holders))
     }
@@ -145,6 +157,30 @@ impl Node {
         items: Vec<Item>,
         deadline: Instant,
     ) -> Result<Vec<Result<Position, Refused>>, Refused> {
+        let admission = self.guard.admit(place, stamp, Intent::Write).await?;
+        let kind = Kind::of(items.iter().map(|(_, value)| value));
+        let writes = self
+            .start_writes(admission, items, kind, deadline, ())
+            .await?;
+        let mut results = Vec::with_capacity(writes.len());
+        for write in &writes {
+            let acknowledged = self.acknowledged(write, deadline).await;
+            results.push(acknowledged.map(|()| write.record.version));
+        }
+        Ok(results)
+    }
+
+    /// Assigns positions, and queues the local commit. `until_stored` is dropped when that has ended. Nothing is written
+    /// if this fails, or is canceled.
+    pub(crate) async fn start_writes(
+        self: &Arc<Self>,
+        admission: Admission,
+        items: Vec<Item>,
+        kind: Kind,
+        deadline: Instant,
+        until_stored: impl Send + 'static,
+    ) -> Result<Vec<Arc<Write>>, Refused> {
+        let admission = Arc::new(admission);
         let refuse = |cause: Cause| cause.at(self.epoch());
         let pending = self.pending.load(Ordering::Relaxed);
         if pending + items.len() > MAX_PENDING {
@@ -153,7 +189,6 @@ impl Node {
             );
             return Err(refuse(Cause::Unavailable(text)));
         }
-        let admission = Arc::new(self.guard.admit(place, stamp, Intent::Write).await?);
         let lane = self.open_lane(&admission).await?;
         // After the deadline the caller may have sent a newer write, which this one must not overwrite.
         if Instant::now() >= deadline {
@@ -161,9 +196,9 @@ impl Node {
                 "the deadline passed before the write started".into(),
             )));
         }
-        let claim = (self.store).claim_space(items.iter().map(|(key, value)| (key, value)));
-        let _claim = claim.map_err(|error| refuse(error.into()))?;
-        let kind = Kind::of(items.iter().map(|(_, value)| value));
+        let records = items.iter().map(|(key, value)| (key, value));
+        let claim = self.store.claim_space(records, kind == Kind::Delete);
+        let claim = claim.map_err(|error| refuse(error.into()))?;
         if (self.full_peers).are_needed(&self.guard.view(), &admission, kind, &[]) {
             return Err(refuse(Cause::Unavailable(format!(
                 "too few replicas of slot {} have disk space for a write quorum; free up space on them",
@@ -171,7 +206,7 @@ impl Node {
             ))));
         }
         let writes = self
-            .assign(&lane, &admission, items)
+            .assign(&lane, &admission, items, kind, (claim, until_stored))
             .map_err(|error| match error {
                 NotAssigned::OtherTerm => Cause::Stale { nodes: Vec::new() }.at(admission.epoch),
                 NotAssigned::Store(error) => refuse(error.into()),
@@ -181,19 +216,19 @@ impl Node {
         if admission.outdated() {
             writes.iter().for_each(|write| self.restamp(write));
         }
-        drop(admission);
-        let mut results = Vec::with_capacity(writes.len());
-        for write in &writes {
-            results.push(match self.wait(deadline, write.outcome()).await {
-                Ok(Ok(())) => Ok(write.record.version),
-                Ok(Err(refused)) => Err(refused),
-                Err(late) => {
-                    let text = format!("{} was not acknowledged {late}", write.record.version);
-                    Err(refuse(Cause::Unknown(text)))
-                }
-            });
-        }
-        Ok(results)
+        Ok(writes)
+    }
+
+    /// Waits until a write is acknowledged. After an error, its outcome is unknown.
+    pub(crate) async fn acknowledged(
+        &self,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<(), Refused> {
+        self.wait(deadline, write.outcome()).await.map_err(|late| {
+            let text = format!("{} was not acknowledged {late}", write.record.version);
+            Cause::Unknown(text).at(self.epoch())
+        })?
     }
 
     fn assign(
@@ -201,15 +236,18 @@ impl Node {
         lane: &Arc<Lane>,
         admission: &Arc<Admission>,
         items: Vec<Item>,
+        kind: Kind,
+        until_stored: impl Send + 'static,
     ) -> Result<Vec<Arc<Write>>, NotAssigned> {
         let make = |index: usize, version: Position| {
             let (key, value) = items[index].clone();
+            let kind = if value.is_none() { Kind::Delete } else { kind };
             let record = Record {
                 key,
                 version,
                 value,
             };
-            Write::new(lane.clone(), record, admission.clone())
+            Write::new(lane.clone(), record, kind, admission.clone())
         };
         let own = admission.own;
         let submit = |writes: &[Arc<Write>], acknowledged: Option<Position>| {
@@ -219,7 +257,7 @@ impl Node {
             // A write that fails while it is queued is still stored, so it stays in flight until then.
             let in_flight = admission.clone();
             let done = move |result: Result<(), StoreError>| {
-                drop(in_flight);
+                drop((in_flight, until_stored));
                 match result {
                     Ok(()) => node.committed(&submitted, own),
                     Err(error) => {

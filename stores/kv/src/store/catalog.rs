@@ -259,7 +259,8 @@ pub(super) fn is_collected(collected: Option<Position>, (version, value): Body<'
 #[derive(Clone, Debug, Default)]
 pub(super) struct Catalog {
     pub summary: Summary,
-    areas: BTreeMap<AreaId, Area>,
+    /// Boxed, so that a lookup passes through few cache lines.
+    areas: BTreeMap<AreaId, Box<Area>>,
     by_copy: HashMap<(Slot, Copy), AreaId>,
     staging: HashMap<Slot, SessionId>,
     /// The replicas that await deletion, each with the row key at which that resumes. It is empty until
@@ -281,7 +282,7 @@ impl Catalog {
         if let Some(known) = self.areas.get_mut(&id)
             && (known.slot, known.role) == (area.slot, area.role)
         {
-            *known = area;
+            **known = area;
             return;
         }
         let former = self
@@ -305,7 +306,7 @@ impl Catalog {
         if area.role == Role::Dropped {
             self.dropped.entry(id).or_default();
         }
-        self.areas.insert(id, area);
+        self.areas.insert(id, Box::new(area));
     }
 
     /// Forgets a replica whose records are all deleted.
@@ -326,21 +327,21 @@ impl Catalog {
     }
 
     pub fn area(&self, id: AreaId) -> Option<&Area> {
-        self.areas.get(&id)
+        self.areas.get(&id).map(Box::as_ref)
     }
 
     pub fn area_mut(&mut self, id: AreaId) -> Option<&mut Area> {
-        self.areas.get_mut(&id)
+        self.areas.get_mut(&id).map(Box::as_mut)
     }
 
     /// Every replica's metadata, ordered by ID.
     pub fn areas(&self) -> impl Iterator<Item = (AreaId, &Area)> {
-        self.areas.iter().map(|(id, area)| (*id, area))
+        self.areas.iter().map(|(id, area)| (*id, &**area))
     }
 
     /// The metadata of a slot's replica.
     pub fn replica(&self, slot: Slot, copy: Copy) -> Option<&Area> {
-        self.areas.get(&self.find(slot, copy)?)
+        self.area(self.find(slot, copy)?)
     }
 
     /// The replicas that have this role and session, ordered by ID.
@@ -395,7 +396,7 @@ impl Catalog {
             })
         };
         let mut holdings = Vec::with_capacity(self.areas.len());
-        holdings.extend(self.areas.values().filter_map(holding));
+        holdings.extend(self.areas.values().map(Box::as_ref).filter_map(holding));
         holdings
     }
 }

@@ -103,6 +103,13 @@ pub trait Engine: Send + Sync + 'static {
     /// [`EngineError`].
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
+    /// The value of `key` after the last commit, if that is in memory. It must not block, because it runs on the runtime's
+    /// own threads. After `None`, the store calls [`Self::get`] on another thread.
+    fn get_from_memory(&self, key: &[u8]) -> Option<Bytes> {
+        let _ = key;
+        None
+    }
+
     /// A view of all rows after the last commit, which later commits do not change. It is taken often, and
     /// may be kept for minutes.
     ///

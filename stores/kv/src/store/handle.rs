@@ -135,6 +135,16 @@ impl Handle {
         self.with(|open| open.engine.get(key))
     }
 
+    /// Does not wait for a reopening.
+    pub fn get_from_memory(&self, key: &[u8]) -> Option<Bytes> {
+        self.open
+            .try_read()
+            .ok()?
+            .as_ref()?
+            .engine
+            .get_from_memory(key)
+    }
+
     pub fn view(self: &Arc<Self>) -> Result<View> {
         let id = self.next_view.fetch_add(1, Relaxed);
         self.with(|open| {

@@ -257,6 +257,13 @@ impl RangeStore for Store {
         self.shared().space()
     }
 
+    fn health(&self) -> annulus_agent::Health {
+        let warning = lock(&self.shared().warning).clone();
+        warning
+            .map(annulus_agent::Health::Warning)
+            .unwrap_or_default()
+    }
+
     fn stalled_for(&self) -> Option<Duration> {
         self.shared().committing_since().map(|at| at.elapsed())
     }

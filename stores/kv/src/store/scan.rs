@@ -112,7 +112,7 @@ impl ReplicaReader {
     }
 
     /// As [`Self::scan`], where `visit` returns `None` for a damaged row and false to stop.
-    fn try_scan(
+    pub fn try_scan(
         &self,
         range: Range<Bytes>,
         mut visit: impl FnMut(&[u8], &[u8]) -> Option<bool>,
@@ -150,7 +150,7 @@ impl ReplicaReader {
     }
 
     /// Looks up a key. Unlike other reads, it also returns a collected tombstone that is still on disk.
-    fn get(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
+    pub fn get(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
         let row_key = self.area.extent.record_key(key);
         let row = self
             .view
@@ -360,6 +360,7 @@ pub(super) fn get(
     slot: Slot,
     copy: Copy,
     key: &[u8],
+    read: impl FnOnce(&Handle, &[u8]) -> engine::Result<Option<Bytes>>,
 ) -> Result<Option<Record>, StoreError> {
     let missing = || StoreError::Missing { slot, copy };
     let state = || {
@@ -373,7 +374,7 @@ pub(super) fn get(
     };
     let (id, extent, collected) = state()?;
     let row_key = extent.record_key(key);
-    let row = shared.engine.get(&row_key);
+    let row = read(&shared.engine, &row_key);
     let row = row.map_err(|error| shared.read_failed(id, slot, error))?;
     // Meanwhile the replica may have been dropped, or have lost rows.
     if state()?.0 != id {

@@ -62,6 +62,21 @@ impl Cluster {
     }
 
     pub async fn start_with(count: u16, members: u16, settings: impl Fn(u16) -> Settings) -> Self {
+        Self::start_as(count, members, None, settings).await
+    }
+
+    /// Starts three nodes that take transactions.
+    pub async fn start_tagged(is_in_ring_order: bool, settings: impl Fn(u16) -> Settings) -> Self {
+        Self::start_as(3, 3, Some(is_in_ring_order), settings).await
+    }
+
+    /// With `tags`, the ring has hash tags, and the value says whether the stores order their rows by them.
+    async fn start_as(
+        count: u16,
+        members: u16,
+        tags: Option<bool>,
+        settings: impl Fn(u16) -> Settings,
+    ) -> Self {
         annulus_test_support::cluster_limit::wait_for_turn();
         let replication = Replication { rf: 3, w: 2, r: 2 };
         let mut slots = SlotTable::empty(SLOT_BITS, 3);
@@ -88,7 +103,8 @@ impl Cluster {
                     seed: 0,
                     replication,
                     slots,
-                },
+                }
+                .with_hash_tags(tags.is_some()),
                 members: Vec::new(),
                 transition: None,
             },
@@ -122,6 +138,18 @@ impl Cluster {
                 .slots()
                 .filter(|slot| table.list(*slot).contains(&handle))
                 .collect();
+            if tags.is_some() {
+                node.guard
+                    .raise_feature_level(annulus_ring::FeatureLevel::NEWEST);
+            }
+            if tags == Some(true) {
+                let lookup = Lookup::compile(Arc::new(cluster.snapshot.clone())).unwrap();
+                let view = NodeView {
+                    lookup: Some(Arc::new(lookup)),
+                    ..NodeView::clone(&node.guard.view())
+                };
+                node.node.store.begin_epoch(&view).unwrap();
+            }
             node.node.store.open_live(&held).unwrap();
             let reigns: Vec<_> = held.iter().map(|slot| (*slot, Epoch(1))).collect();
             node.node.store.begin_reign(&reigns).unwrap();

@@ -10,4 +10,5 @@ mod generations;
 mod overload;
 mod paths;
 mod restored_owner;
+mod tags;
 mod tls;

@@ -350,7 +350,12 @@ async fn concurrent_updates_of_a_pending_writes_epoch_keep_the_newer_epoch() {
         value: None,
     };
     let lane = cluster.node(0).node.lanes.of(slot);
-    let write = Write::new(lane, record, Arc::new(admission));
+    let write = Write::new(
+        lane,
+        record,
+        crate::server::full_peers::Kind::Put,
+        Arc::new(admission),
+    );
     cluster.next_epoch(&[slot], false);
     cluster.adopt(0);
     let late = write.outdated().unwrap().restamp().unwrap();

@@ -1,7 +1,7 @@
 //! The export file. Integers are big-endian.
 //!
 //! ```text
-//!   file    = magic (8), format (4), header frame, block frames, end frame
+//!   file    = magic (8), format (4), header frame, block and [tag](super::parts) frames, end frame
 //!   frame   = type (1), length (4), payload, checksum (8)
 //!   header  = start time (8), cluster ID (16), epoch (8), ring name
 //!   block   = repeated: key length (4), value length (4), key, value
@@ -18,8 +18,8 @@ use bytes::{Buf, BufMut, Bytes};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{BackupError, Summary, Totals};
-use crate::{BatchItem, limits};
+use super::{BackupError, Summary, Totals, parts::OpenTags};
+use crate::{BatchItem, limits, pb};
 
 const MAGIC: &[u8; 8] = b"ANNULKV\n";
 pub(super) const FORMAT: u32 = 1;
@@ -27,6 +27,7 @@ pub(super) const FORMAT: u32 = 1;
 const HEADER: u8 = 1;
 const BLOCK: u8 = 2;
 const END: u8 = 3;
+const TAGS: u8 = 4;
 
 /// The size of a frame's type and length.
 const PREFIX_BYTES: usize = 5;
@@ -42,6 +43,8 @@ pub(super) struct Writer<W> {
     checksum: u64,
     block: Vec<u8>,
     block_keys: usize,
+    parts: Vec<u8>,
+    open: OpenTags,
 }
 
 impl<W: AsyncWrite + Unpin> Writer<W> {
@@ -59,6 +62,8 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
             checksum: 0,
             block: Vec::new(),
             block_keys: 0,
+            parts: Vec::new(),
+            open: OpenTags::default(),
         };
         writer.write_frame(HEADER, &header).await?;
         Ok(writer)
@@ -71,10 +76,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     pub async fn push(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         // A reader would reject the file, so fail while the data still exists.
         limits::check_write(key, Some(value)).map_err(io::Error::other)?;
-        self.block.put_u32(key.len() as u32);
-        self.block.put_u32(value.len() as u32);
-        self.block.put_slice(key);
-        self.block.put_slice(value);
+        encode_record(key, value, &mut self.block);
         self.block_keys += 1;
         self.summary.totals.count(key, value);
         if self.block.len() >= BLOCK_BYTES || self.block_keys == MAX_BLOCK_KEYS {
@@ -83,12 +85,31 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         Ok(())
     }
 
+    pub async fn push_part(&mut self, part: &pb::TagPart) -> io::Result<()> {
+        let encoded = self
+            .open
+            .encode_part(part, &mut self.summary.totals, &mut self.parts);
+        encoded.map_err(io::Error::other)?;
+        if self.parts.len() >= BLOCK_BYTES {
+            self.write_parts().await?;
+        }
+        Ok(())
+    }
+
+    async fn write_parts(&mut self) -> io::Result<()> {
+        let parts = std::mem::take(&mut self.parts);
+        self.write_frame(TAGS, &parts).await
+    }
+
     pub async fn finish(mut self, finished_at_ms: u64) -> io::Result<Summary> {
+        if !self.parts.is_empty() {
+            self.write_parts().await?;
+        }
         if self.block_keys > 0 {
             self.write_block().await?;
         }
         self.summary.finished_at_ms = finished_at_ms;
-        let Totals { keys, bytes } = self.summary.totals;
+        let Totals { keys, bytes, .. } = self.summary.totals;
         let end = [keys, bytes, finished_at_ms].map(u64::to_be_bytes);
         self.write_frame(END, end.as_flattened()).await?;
         self.output.flush().await?;
@@ -112,7 +133,15 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     }
 }
 
+/// The content of one frame.
+#[derive(Debug)]
+pub(super) enum Block {
+    Keys(Vec<BatchItem>),
+    Tags(Vec<pb::TagPart>),
+}
+
 pub(super) struct Reader<R> {
+    open: OpenTags,
     frames: Frames<R>,
     /// Describes the blocks read so far. Complete after the last one.
     pub summary: Summary,
@@ -124,15 +153,33 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let (kind, payload) = frames.next().await?;
         let summary = decode_header(payload).filter(|_| kind == HEADER);
         let summary = summary.ok_or_else(|| frames.damaged("the header is malformed"))?;
-        Ok(Self { frames, summary })
+        let open = OpenTags::default();
+        Ok(Self {
+            open,
+            frames,
+            summary,
+        })
     }
 
     /// The next verified block, or `None` at a valid end of the file. Do not call it again after that.
-    pub async fn next_block(&mut self) -> Result<Option<Vec<BatchItem>>, BackupError> {
+    pub async fn next_block(&mut self) -> Result<Option<Block>, BackupError> {
         let (kind, mut payload) = self.frames.next().await?;
         if kind == BLOCK {
             let block = decode_block(payload, &mut self.summary.totals);
-            return block.map(Some).map_err(|why| self.frames.damaged(why));
+            return block
+                .map(Block::Keys)
+                .map(Some)
+                .map_err(|why| self.frames.damaged(why));
+        }
+        if kind == TAGS {
+            let parts = self.open.decode(payload, &mut self.summary.totals);
+            return parts
+                .map(Block::Tags)
+                .map(Some)
+                .map_err(|why| self.frames.damaged(why));
+        }
+        if !self.open.is_empty() {
+            return Err(self.frames.damaged("a tag lacks its last part"));
         }
         if kind != END || payload.len() != 3 * size_of::<u64>() {
             let why = format!(
@@ -183,7 +230,14 @@ fn decode_block(mut payload: Bytes, totals: &mut Totals) -> Result<Vec<BatchItem
     Ok(items)
 }
 
-fn decode_record(payload: &mut Bytes) -> Option<(Bytes, Bytes)> {
+pub(super) fn encode_record(key: &[u8], value: &[u8], frame: &mut Vec<u8>) {
+    frame.put_u32(key.len() as u32);
+    frame.put_u32(value.len() as u32);
+    frame.put_slice(key);
+    frame.put_slice(value);
+}
+
+pub(super) fn decode_record(payload: &mut Bytes) -> Option<(Bytes, Bytes)> {
     let key = payload.try_get_u32().ok()? as usize;
     let value = payload.try_get_u32().ok()? as usize;
     (key.checked_add(value)? <= payload.len())
@@ -314,7 +368,11 @@ mod tests {
         assert_eq!(hex, GOLDEN);
         assert_eq!(
             check(&file).await.unwrap().totals,
-            Totals { keys: 2, bytes: 4 }
+            Totals {
+                keys: 2,
+                bytes: 4,
+                tags: 0
+            }
         );
     }
 

@@ -104,6 +104,7 @@ pub(super) fn open_checked(
     Ok(Box::new(Fjall {
         compactor: Compactor::start(dir, rows.clone(), gauge.clone(), max_unit)?,
         visible: Mutex::new(database.seqno()),
+        recent: Mutex::default(),
         writing: Mutex::default(),
         max_unit,
         gauge,
@@ -134,6 +135,8 @@ struct Fjall {
     /// Rows below this sequence number belong to finished commits. fjall's own counter also rises when a
     /// flush ends during a commit, and would then show a part of that commit.
     visible: Mutex<SeqNo>,
+    /// The memtable and `visible` after the last commit. The tree has them too, behind a lock that it holds during I/O.
+    recent: Mutex<Option<(Arc<Memtable>, SeqNo)>>,
     writing: Mutex<Writing>,
     /// The size of a memtable on a disk with ample space.
     max_unit: u64,
@@ -196,6 +199,7 @@ impl Fjall {
             self.database
                 .persist(PersistMode::SyncData)
                 .map_err(error)?;
+            *lock(&self.recent) = None;
             self.rows.rotate_memtable().map_err(error)?;
             lock(&self.writing).last_flush = Some(Instant::now());
             self.compactor.wake();
@@ -269,6 +273,12 @@ impl Engine for Fjall {
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
+    fn get_from_memory(&self, key: &[u8]) -> Option<Bytes> {
+        let (memtable, seqno) = lock(&self.recent).clone()?;
+        let row = memtable.get(key, seqno).filter(|row| !row.is_tombstone())?;
+        Some(Bytes::copy_from_slice(&row.value))
+    }
+
     fn snapshot(&self) -> Result<Box<dyn Snapshot>> {
         // A commit can be flushed only after it has raised `visible`, so under this lock the tree still has
         // every row that the number selects.
@@ -309,7 +319,9 @@ impl Engine for Fjall {
             true => self.database.persist(mode).map_err(error)?,
             false => batch.durability(Some(mode)).commit().map_err(error)?,
         }
-        *lock(&self.visible) = self.database.seqno();
+        let recent = (self.rows.tree.active_memtable(), self.database.seqno());
+        *lock(&self.visible) = recent.1;
+        *lock(&self.recent) = Some(recent);
         self.keep_up(bytes)
     }
 

@@ -1,0 +1,211 @@
+//! The owner's side of exporting and importing tags.
+//!
+//! An import is a series of ordinary transactions, each of which replaces a range of keys. Until the last one, the head
+//! names the import, and the tag refuses other transactions.
+
+use std::{collections::BTreeSet, num::NonZeroU64, sync::Arc, time::Duration};
+
+use annulus_agent::{guard::Place, simulated};
+use bytes::Bytes;
+use futures::{Stream, stream};
+use tokio::{sync::mpsc, time::timeout};
+use tonic::Status;
+
+use super::{Caller, Txn};
+use crate::{
+    engine::successor,
+    limits::{self, MAX_PART_KEYS, PART_BYTES},
+    pb,
+    refused::{Cause, Refused},
+    server::{full_peers::Kind, node::Node, service::RequestMeta},
+};
+
+/// How many tags an export lists at a time, and how many it reads at once, so that they share confirmations.
+const LISTED_TAGS: usize = 1_024;
+const TAGS_AT_ONCE: usize = 32;
+/// A slot with many plain keys can take long to show its next tag. Empty responses tell the caller that the node lives.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+
+type Responses = mpsc::Sender<pb::ReadTagsResponse>;
+
+/// The part of the tag that begins at `from`.
+fn read_part(txn: &Txn, from: &[u8]) -> Result<pb::TagPart, Status> {
+    let mut part = pb::TagPart {
+        tag: txn.tag.clone(),
+        entries: Vec::new(),
+        is_first: from.is_empty(),
+        is_last: true,
+    };
+    let (mut bytes, max_keys) = (0, simulated::page_records(MAX_PART_KEYS));
+    txn.visit(b"", from, |key, value| {
+        part.is_last = bytes < PART_BYTES && part.entries.len() < max_keys;
+        if part.is_last {
+            bytes += limits::counted_bytes(key, Some(value));
+            let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+            part.entries.push(pb::Entry { key, value });
+        }
+        part.is_last
+    })?;
+    Ok(part)
+}
+
+impl Node {
+    /// The tags of a slot that follow `after` and with `repeats_after` that one too, or the refusal of `place`.
+    pub(crate) fn export_tags(
+        self: &Arc<Self>,
+        place: Result<Place, Refused>,
+        after: Option<Bytes>,
+        repeats_after: bool,
+    ) -> impl Stream<Item = Result<pb::ReadTagsResponse, Status>> + use<> {
+        let (node, (sender, receiver)) = (self.clone(), mpsc::channel(1));
+        self.spawn(async move {
+            let sent = tokio::select! {
+                biased;
+                () = sender.closed() => return,
+                sent = async { node.send_tags(place?, after, repeats_after, &sender).await } => sent,
+            };
+            let last = pb::ReadTagsResponse {
+                parts: Vec::new(),
+                is_end: sent.is_ok(),
+                refused: sent.err().map(Into::into),
+            };
+            drop(sender.send(last).await);
+        });
+        stream::unfold(receiver, async |mut receiver| {
+            let response = timeout(HEARTBEAT_INTERVAL, receiver.recv()).await;
+            Some((
+                Ok(response.unwrap_or_else(|_| Some(Default::default()))?),
+                receiver,
+            ))
+        })
+    }
+
+    async fn send_tags(
+        self: &Arc<Self>,
+        place: Place,
+        mut after: Option<Bytes>,
+        repeats_after: bool,
+        responses: &Responses,
+    ) -> Result<(), Refused> {
+        let (caller, mut response, mut bytes) =
+            (Caller::default(), pb::ReadTagsResponse::default(), 0);
+        let mut repeated = after.clone().filter(|_| repeats_after);
+        loop {
+            let mut tags = self.list_tags(place, after, LISTED_TAGS, caller).await?;
+            after = tags.get(LISTED_TAGS - 1).cloned();
+            tags.splice(..0, repeated.take());
+            for tags in tags.chunks(TAGS_AT_ONCE) {
+                // Each read ends before a response waits for the caller, so that it holds no admission meanwhile.
+                let reads = tags
+                    .iter()
+                    .map(|tag| self.read_tag((place, tag), caller, |txn| read_part(txn, b"")));
+                for read in futures::future::join_all(reads).await {
+                    let (txn, part) = read?;
+                    let (txn, mut part) = (
+                        Arc::new(txn),
+                        part.map_err(|status| self.internal(&status))?,
+                    );
+                    loop {
+                        let rest = part
+                            .entries
+                            .last()
+                            .filter(|_| !part.is_last)
+                            .map(|last| successor(&last.key));
+                        bytes += prost::Message::encoded_len(&part);
+                        response.parts.push(part);
+                        if bytes >= PART_BYTES || rest.is_some() {
+                            bytes = 0;
+                            drop(responses.send(std::mem::take(&mut response)).await);
+                        }
+                        let Some(from) = rest else { break };
+                        part = self.next_part(txn.clone(), from).await?;
+                    }
+                }
+            }
+            if after.is_none() {
+                drop(responses.send(response).await);
+                return Ok(());
+            }
+        }
+    }
+
+    async fn next_part(&self, txn: Arc<Txn>, from: Bytes) -> Result<pb::TagPart, Refused> {
+        let part = self.store.read(move |_| Ok(read_part(&txn, &from))).await;
+        let part = part.map_err(|error| Cause::from(error).at(self.epoch()))?;
+        part.map_err(|status| Cause::Unavailable(status.message().to_owned()).at(self.epoch()))
+    }
+
+    /// Returns where to continue, if the range had too many keys to delete at once.
+    pub(crate) async fn import_tag(
+        self: &Arc<Self>,
+        meta: &RequestMeta,
+        request: pb::ImportTagRequest,
+    ) -> Result<Option<Bytes>, Refused> {
+        let (part, from) = (request.part.unwrap_or_default(), request.from);
+        let checked = limits::check_part(&part, &from)
+            .map_err(Cause::from)
+            .and_then(|()| {
+                NonZeroU64::new(request.import_id)
+                    .ok_or_else(|| Cause::invalid("NoImportId", "the import_id is 0"))
+            });
+        let id = checked.map_err(|cause| cause.at(self.epoch()))?;
+        let (tag, caller) = (
+            part.tag.clone(),
+            Caller {
+                imports: true,
+                ..meta.caller()
+            },
+        );
+        let work = move |txn: &mut Txn| import_part(txn, id, part, &from);
+        let next = self
+            .write_tag((self.place_of_tag(&tag)?, &tag), caller, work)
+            .await?;
+        next.map_err(|status| self.internal(&status))
+    }
+}
+
+/// Safe to repeat, because the result depends only on the part.
+fn import_part(
+    txn: &mut Txn,
+    id: NonZeroU64,
+    part: pb::TagPart,
+    from: &[u8],
+) -> Result<Option<Bytes>, Status> {
+    if !part.is_first && txn.head.import != Some(id) {
+        // The last request is being repeated. Its head may not be acknowledged, so write it again.
+        if txn.head.import.is_none() && part.is_last {
+            txn.kind = Some(Kind::Delete);
+            return Ok(None);
+        }
+        let message = format!(
+            "another import of tag \"{}\" has begun; run one at a time",
+            txn.tag.escape_ascii()
+        );
+        return Err(txn.fail(Cause::invalid("OtherImport", message)));
+    }
+    let kept: BTreeSet<&[u8]> = part.entries.iter().map(|entry| &entry.key[..]).collect();
+    let (mut stale, mut bytes, mut next) = (Vec::new(), 0, None);
+    txn.visit(b"", from, |key, _| {
+        if !part.is_last && Some(&key) > kept.last() {
+            return false;
+        }
+        if bytes >= PART_BYTES {
+            next = Some(Bytes::copy_from_slice(key));
+        } else if !kept.contains(key) {
+            bytes += limits::counted_bytes(key, None);
+            stale.push(Bytes::copy_from_slice(key));
+        }
+        next.is_none()
+    })?;
+    stale.into_iter().for_each(|key| txn.change(key, None));
+    for entry in part
+        .entries
+        .into_iter()
+        .take_while(|entry| next.as_ref().is_none_or(|next| entry.key < next))
+    {
+        txn.change(entry.key, Some(entry.value));
+    }
+    txn.head.import = (!part.is_last || next.is_some()).then_some(id);
+    txn.kind.get_or_insert(Kind::Delete);
+    Ok(next)
+}

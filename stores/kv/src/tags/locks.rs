@@ -1,0 +1,76 @@
+//! The owner's lock of each tag that is in use.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, Weak},
+};
+
+use bytes::Bytes;
+use tokio::sync::OwnedMutexGuard;
+
+use super::commit::Written;
+use crate::lock;
+
+type Table = Mutex<HashMap<Bytes, Weak<Entry>>>;
+
+#[derive(Default)]
+pub(crate) struct Locks(Arc<Table>);
+
+/// Exists while a transaction holds or awaits the lock, or a head is on its way to the local disk.
+pub(super) struct Entry {
+    pub tag: Bytes,
+    latest: Arc<tokio::sync::Mutex<Option<Written>>>,
+    table: Arc<Table>,
+}
+
+/// A tag's lock.
+pub(super) struct Locked {
+    /// The last head that this node has written, which the store may not show yet.
+    pub latest: OwnedMutexGuard<Option<Written>>,
+    pub entry: Arc<Entry>,
+}
+
+impl Locks {
+    /// Waits for the tag's lock, in the order of arrival.
+    pub(super) async fn lock(&self, tag: &Bytes) -> Locked {
+        let entry = self.entry(tag);
+        let latest = entry.latest.clone().lock_owned().await;
+        Locked { latest, entry }
+    }
+
+    fn entry(&self, tag: &Bytes) -> Arc<Entry> {
+        let mut table = lock(&self.0);
+        if let Some(entry) = table.get(tag).and_then(Weak::upgrade) {
+            return entry;
+        }
+        let entry = Arc::new(Entry {
+            // The tag may share the buffer of a large request.
+            tag: Bytes::copy_from_slice(tag),
+            latest: Arc::default(),
+            table: self.0.clone(),
+        });
+        table.insert(entry.tag.clone(), Arc::downgrade(&entry));
+        entry
+    }
+}
+
+impl Locked {
+    /// Whether other transactions wait for the lock.
+    pub fn is_wanted(&self) -> bool {
+        // The entry and this guard have one reference each.
+        Arc::strong_count(&self.entry.latest) > 2
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        let mut table = lock(&self.table);
+        // The tag may have a new entry already.
+        if table
+            .get(&self.tag)
+            .is_some_and(|entry| entry.strong_count() == 0)
+        {
+            table.remove(&self.tag);
+        }
+    }
+}
