@@ -1,13 +1,10 @@
-//! The `annulus` commands that administer and inspect a cluster, and the flags, errors and output that all
-//! commands share. Internal: this crate has no stable API.
+//! The `annulus` commands that administer and inspect a cluster. Internal: this crate has no stable API.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | [`commands`] | one module per command: its arguments, API call and view |
-//! | [`admin`] | builds the `AdminClient` and turns its errors into failures |
+//! | [`admin`] | shared reads of the admin API, and the diagnosis of an outage |
 //! | [`input`], [`output`] | shared flags and parsers; shared views and progress |
-//! | [`exit`] | failures and their exit codes |
-//! | [`logging`] | messages on standard error |
 //!
 //! To add a subcommand, add an enum variant, a match arm and a function to its command's module.
 //!
@@ -22,7 +19,7 @@ macro_rules! eprintln {
 
 pub mod admin;
 pub mod commands;
-pub mod exit;
 pub mod input;
-pub mod logging;
 pub mod output;
+
+pub use annulus_cli_base::{exit, logging};

@@ -8,7 +8,7 @@ use annulus_ring::{ClusterId, Endpoint, RingName};
 use futures::future::join_all;
 
 use crate::{
-    admin::failure::{CHOOSE_CLUSTER, ERRORS, handshake_advice, is_handshake},
+    admin::failure::{CHOOSE_CLUSTER, ERRORS, handshake_advice, is_handshake, server_errors},
     exit::Failure,
     input::Global,
     output::views::{ClusterView, ServerView},
@@ -258,20 +258,6 @@ impl Survey {
                  state. Only if most servers are gone for good, see `annulus cluster recover --help`"
             }
         }
-    }
-}
-
-/// Lists each server's last error, without the error kind, which the caller prints.
-pub(super) fn server_errors(error: &AdminError) -> String {
-    match error {
-        AdminError::Unavailable { tried } | AdminError::Unknown { tried } if !tried.is_empty() => {
-            let each = tried.iter().map(|(at, why)| format!("{at}: {why}"));
-            each.collect::<Vec<_>>().join("; ")
-        }
-        error => error
-            .to_string()
-            .trim_start_matches("unavailable: ")
-            .to_owned(),
     }
 }
 

@@ -80,6 +80,8 @@ pub enum NodeCommand {
     },
     /// Let a node's old or damaged replicas serve again; acknowledged writes may be lost
     ///
+    /// On a ring with transactions, a tag may then hold part of one.
+    ///
     /// Use this only if `annulus check` advises it, because too few current replicas remain for a repair.
     #[command(after_help = "Example:\n  annulus node accept-old-data users n1")]
     AcceptOldData(task::TaskArgs),

@@ -3,14 +3,12 @@
 pub mod changes;
 mod conditions;
 mod convert;
-pub mod expiry;
-pub mod hints;
 pub(crate) mod labels;
 pub mod load;
 pub mod progress;
-pub mod redact;
 pub mod render;
-pub mod shorten;
 pub mod tls;
 pub mod token;
 pub mod views;
+
+pub use annulus_cli_base::output::{expiry, hints, redact, shorten};

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+pub use annulus_cli_base::output::hints::unreadable_advice;
 use annulus_client::{AdminClient, AdminError};
 use annulus_membership::condition::Code;
 use annulus_proto::v1::MutationResponse;
@@ -165,13 +166,6 @@ pub fn shortfalls(ring: &RingView, changes: &[u64]) -> Vec<String> {
 
 fn ring_is_gone(error: &AdminError) -> bool {
     matches!(error, AdminError::Refused { name, .. } if name == "UnknownRing")
-}
-
-/// The next step after the leader has aborted a change that `command` repeats.
-pub fn unreadable_advice(command: &str) -> String {
-    format!(
-        "no moving key was lost; resolve the cause and repeat the change, or drop such keys with `{command}`"
-    )
 }
 
 /// The failure of those of `changes` that the leader has aborted, if there are any.

@@ -9,8 +9,8 @@ use std::{
     os::fd::AsFd,
 };
 
+pub use annulus_cli_base::output::Output;
 pub use annulus_util::grouped;
-use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
 use indicatif::ProgressStyle;
 use serde::{Serialize, Serializer};
@@ -20,17 +20,6 @@ use crate::{
     exit::{Failure, Result},
     input::values::millis,
 };
-
-/// The output format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Output {
-    /// Human-readable text
-    Table,
-    /// JSON; 64-bit integers are strings
-    Json,
-    /// CSV (`simulate` and `compare` only)
-    Csv,
-}
 
 /// A 64-bit integer that is serialized as a decimal string.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+pub use annulus_cli_base::output::date;
 use annulus_proto::v1;
 use annulus_security::{Expiry, Mode};
 use serde::Serialize;
@@ -100,11 +101,6 @@ impl TlsView {
 /// Converts milliseconds since the Unix epoch.
 pub fn time(unix_ms: Wide) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(unix_ms.0.min(LAST_MS))
-}
-
-/// Formats a time as RFC 3339, to the second.
-pub fn date(time: SystemTime) -> String {
-    humantime::format_rfc3339_seconds(time).to_string()
 }
 
 /// Writes a line and any warnings for each server that reports TLS.

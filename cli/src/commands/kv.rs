@@ -18,6 +18,7 @@ use annulus_kv::{
     limits::MAX_VALUE_BYTES,
     load::{FillError, Filled, Limits, Load, LoadConfig, MAX_ZIPF_EXPONENT, Report},
 };
+use annulus_node::serve::{self, KvServeArgs};
 use annulus_ring::RingName;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -26,7 +27,7 @@ use tokio::time::Instant;
 
 use crate::{
     admin::first_snapshot,
-    daemons::kv_node::{self, KvServeArgs},
+    daemons::keys,
     exit::{Failure, Kind, Result},
     input::{
         Global,
@@ -84,7 +85,7 @@ pub enum KvCommand {
     /// Write all keys and values to a checksummed file
     ///
     /// The ring keeps serving. An export has every write that was acknowledged before it began,
-    /// unless the key changes meanwhile. It is not a snapshot of one instant.
+    /// unless the key changes meanwhile. Each tag is whole, but the file is not a snapshot of one instant.
     #[command(after_help = "Example:\n  annulus kv export users users.kv")]
     Export(backup::ExportArgs),
     /// Write the keys of an export file to a ring
@@ -232,7 +233,7 @@ pub fn failure(error: Error) -> Failure {
 /// Runs `annulus kv`.
 pub async fn run(global: &Global, command: KvCommand) -> Result {
     match command {
-        KvCommand::Serve(args) => kv_node::run(global, &args).await,
+        KvCommand::Serve(args) => serve::run(global, &args, keys::KV, None).await,
         KvCommand::Get { ring, key, any } => get(global, &ring, &key::read(&key)?, any).await,
         KvCommand::Put {
             ring,

@@ -6,6 +6,7 @@ mod returning;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
+use annulus_cli_base::fill;
 use annulus_ring::Endpoint;
 use annulus_sidecar::{AgentConfig, Check, Remote, RemoteError, Sidecar, StopRequests};
 use clap::Args;

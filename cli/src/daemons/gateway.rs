@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use annulus_cli_base::fill;
 use annulus_redis_cache::gateway::{Gateway, GatewayConfig, GatewayError, Passwords};
 use annulus_ring::RingName;
 use clap::Args;

@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use annulus_cli_base::fill;
 use annulus_client::Client;
 use annulus_daemon::Health;
 use annulus_ring::RingName;

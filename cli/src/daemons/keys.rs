@@ -1,44 +1,38 @@
 //! The keys of each daemon's configuration file. See `docs/reference/configuration.md`.
 
+pub use annulus_cli_base::daemon::keys::Keys;
+use annulus_cli_base::daemon::keys::{DAEMON, GLOBAL, NODE, SECRETS, STOP};
 use annulus_control_plane::config::KEYS as SERVER;
+use annulus_node::{copying::KEYS as COPYING, join::KEYS as JOIN, serve};
 
-/// A subcommand and its keys, in space-separated groups. Keys in tables are dotted.
-#[derive(Clone, Copy)]
-pub struct Keys(pub &'static str, pub &'static [&'static str]);
-
-const GLOBAL: &str = "control tls_ca tls_cert tls_key";
-const DAEMON: &str = "listen metrics_listen insecure tls_mode";
-const SECRETS: &str = "insecure_secrets";
-const NODE: &str = "ring node zone weight advertise data_dir";
-const COPYING: &str =
-    "copy_bytes_per_second serve_bytes_per_second zone_bytes_per_second copy_streams serve_streams";
-const KV_ONLY: &str = "engine memory ease_copies shadow_reads replicate_delay_ms";
 const REDIS_ONLY: &str = "server server_ca server_cert server_key service keep_on_restart";
 const GATEWAY_ONLY: &str = "ring databases password_file listen_cert listen_key listen_ca server_url \
     server_ca server_cert server_key cache_dir near_cache strict_multi strict_scripts request_timeout \
     symfony_tags max_clients max_message max_buffers no_hot_keys";
 const AGENT_ONLY: &str = "service health hooks hook_timeout drain_on_exit";
-const JOIN: &str = "join operator_cert operator_key";
-const STOP: &str = "stop_timeout restart_window";
 const MOVING: &str =
     "ring name fence_timeout copy_timeout stop_timeout lease metrics_listen probe_stores";
 const RELAY_ONLY: &str = "upstream rings cache_dir watch_streams watch_streams_per_address";
 
-pub const SERVE: Keys = Keys("serve", SERVER);
-pub const KV: Keys = Keys(
-    "kv serve",
-    &[NODE, DAEMON, GLOBAL, COPYING, JOIN, STOP, KV_ONLY],
-);
-pub const REDIS: Keys = Keys(
+/// The daemons whose files are most often passed to another.
+const COMMON: &[Keys] = &[Keys("serve", SERVER, &[]), serve::KEYS];
+
+const fn daemon(name: &'static str, keys: &'static [&'static str]) -> Keys {
+    Keys(name, keys, COMMON)
+}
+
+pub const SERVE: Keys = daemon("serve", SERVER);
+pub const KV: Keys = daemon(serve::KEYS.0, serve::KEYS.1);
+pub const REDIS: Keys = daemon(
     "redis serve",
     &[
         NODE, DAEMON, GLOBAL, COPYING, JOIN, STOP, SECRETS, REDIS_ONLY,
     ],
 );
-pub const GATEWAY: Keys = Keys("redis proxy", &[DAEMON, GLOBAL, SECRETS, GATEWAY_ONLY]);
-pub const AGENT: Keys = Keys("agent", &[NODE, DAEMON, GLOBAL, AGENT_ONLY, JOIN, SECRETS]);
-pub const MOVER: Keys = Keys("mover", &[MOVING, GLOBAL, "exec args sizes report_output"]);
-pub const POSTGRES: Keys = Keys(
+pub const GATEWAY: Keys = daemon("redis proxy", &[DAEMON, GLOBAL, SECRETS, GATEWAY_ONLY]);
+pub const AGENT: Keys = daemon("agent", &[NODE, DAEMON, GLOBAL, AGENT_ONLY, JOIN, SECRETS]);
+pub const MOVER: Keys = daemon("mover", &[MOVING, GLOBAL, "exec args sizes report_output"]);
+pub const POSTGRES: Keys = daemon(
     "postgres mover",
     &[
         MOVING,
@@ -46,12 +40,6 @@ pub const POSTGRES: Keys = Keys(
         "tables copy_bytes_per_second insecure_secrets",
     ],
 );
-pub const RELAY: Keys = Keys("relay", &[DAEMON, GLOBAL, RELAY_ONLY]);
-pub const HAPROXY: Keys = Keys("haproxy sync", &["ring dir socket probes", GLOBAL]);
-pub const UI: Keys = Keys("ui", &["listen stuck_after lag_after no_probe", GLOBAL]);
-
-impl Keys {
-    pub fn known(self) -> Vec<&'static str> {
-        self.1.iter().flat_map(|group| group.split(' ')).collect()
-    }
-}
+pub const RELAY: Keys = daemon("relay", &[DAEMON, GLOBAL, RELAY_ONLY]);
+pub const HAPROXY: Keys = daemon("haproxy sync", &["ring dir socket probes", GLOBAL]);
+pub const UI: Keys = daemon("ui", &["listen stuck_after lag_after no_probe", GLOBAL]);

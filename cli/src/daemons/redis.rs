@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, time::SystemTime};
 
+use annulus_cli_base::fill;
 use annulus_redis_cache::{RedisNode, RedisNodeConfig, RedisNodeOptions};
 use clap::{Args, Subcommand};
 use serde::Deserialize;

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use annulus_cli_base::fill;
 use annulus_relay::{Config, Relay};
 use annulus_ring::RingName;
 use annulus_security::Limits;

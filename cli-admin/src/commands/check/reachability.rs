@@ -159,6 +159,10 @@ fn advice(ring: &RingView, code: Code, one: &ConditionView) -> Advice {
                 None => advice,
             }
         }
+        (Code::DataLoss, _) if ring.hash_tags => Advice::new(format!(
+            "a tag in those slots may hold part of a transaction; see docs/kv/operate.md#restore-only-some-tags, then run \
+             `annulus node clear-damage RING {name}`"
+        )),
         (Code::DataLoss, _) => Advice::new(format!(
             "write the data of those slots again, or see docs/kv/operate.md#restore-only-the-lost-keys; then run \
              `annulus node clear-damage RING {name}`"

@@ -18,6 +18,9 @@ use crate::{
     output::render::{self, Render},
 };
 
+const TORN_TAGS: &str = "a tag in a slot that loses writes may keep part of a transaction; see \
+                         docs/kv/operate.md#restore-only-some-tags";
+
 /// Runs `annulus node at-risk`.
 pub(super) async fn run(
     global: &Global,
@@ -37,6 +40,7 @@ pub(super) async fn run(
         lost: set(&risk.lost, risk.lost_digest),
         begin_empty: set(&risk.empty, risk.empty_digest),
         running: risk.running,
+        has_tags: status.hash_tags,
         exclusive_slots: owner.map(|owner| owner.owned_ranges),
     };
     render::print(global.output, &view)
@@ -70,6 +74,9 @@ impl ForcedRemovalArgs {
                 "warning: the {} slot(s) of {node} have no other replica, and restart empty",
                 owner.owned_ranges
             );
+        }
+        if view.hash_tags && self.lost.is_some() {
+            eprintln!("warning: {TORN_TAGS}");
         }
         if view.exclusive && self.stopped.is_some() {
             eprintln!("note: --stopped does not shorten the wait on an exclusive ring");
@@ -111,6 +118,8 @@ struct AtRisk {
     begin_empty: SlotSet,
     /// Nodes that hold replicas of these slots and are running, but are still marked down.
     running: Vec<String>,
+    #[serde(skip)]
+    has_tags: bool,
     /// Exclusive rings: the number of slots whose state is lost. They need no confirmation.
     exclusive_slots: Option<u32>,
 }
@@ -150,6 +159,9 @@ impl Render for AtRisk {
                     writeln!(out, "  confirm with `{flag} {}`", set.digest)?;
                 }
             }
+        }
+        if self.has_tags && self.lost.count > 0 {
+            writeln!(out, "{TORN_TAGS}")?;
         }
         if !self.running.is_empty() {
             writeln!(

@@ -1,17 +1,20 @@
 //! `annulus kv export|import|verify`.
 
 use std::{
+    collections::BTreeSet,
+    ffi::OsString,
     io::{self, IsTerminal, Write},
     num::NonZeroUsize,
     path::{Path, PathBuf},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use annulus_kv::{
-    KvClient,
-    backup::{self, BackupError, Options, Summary, Totals},
+    KvClient, TxnRequest,
+    backup::{self, BackupError, Item, Options, Summary, Totals},
 };
-use annulus_ring::RingName;
+use annulus_ring::{Lookup, RingName};
 use clap::Args;
 use serde::Serialize;
 use tokio::{
@@ -23,7 +26,11 @@ use tokio::{
 use super::{PROGRESS_INTERVAL, client_for};
 use crate::{
     exit::{Failure, Result},
-    input::{Global, values::parse_timeout},
+    input::{
+        Global, key,
+        slots::{self, Spans},
+        values::parse_timeout,
+    },
     output::render::{self, Output, Render, Wide, grouped},
 };
 
@@ -51,9 +58,18 @@ pub struct ImportArgs {
     ring: RingName,
     /// File written by `annulus kv export`, or - for standard input
     file: PathBuf,
-    /// Import even if the ring has keys: the file's values replace the ring's, and other keys stay
+    /// Import even if the ring has keys: the file's values and whole tags replace the ring's, and others stay
     #[arg(long)]
     overwrite: bool,
+    /// Import only the keys and tags that belong to these slots of the ring, such as 3,5-7
+    #[arg(long, value_name = "SLOTS", value_parser = slots::parse, requires = "overwrite", conflicts_with = "tag")]
+    slots: Option<Spans>,
+    /// Import only this tag; can be repeated
+    #[arg(long, value_name = "TAG", requires = "overwrite")]
+    tag: Vec<OsString>,
+    /// Delete the keys of each --tag that the file lacks
+    #[arg(long, requires = "tag")]
+    delete_missing: bool,
     #[command(flatten)]
     transfer: TransferArgs,
 }
@@ -194,6 +210,7 @@ async fn check(file: &Path, input: impl AsyncRead + Unpin) -> Result<Summary> {
 
 pub async fn import(global: &Global, args: &ImportArgs) -> Result {
     reject_csv(global)?;
+    let mut verified = None;
     let mut input: Box<dyn AsyncRead + Unpin + Send> = if is_stream(&args.file) {
         Box::new(stdin()?)
     } else {
@@ -201,25 +218,128 @@ pub async fn import(global: &Global, args: &ImportArgs) -> Result {
         // A named pipe can be read only once.
         let kind = file.metadata().await?;
         if kind.is_file() || kind.is_dir() {
-            check(&args.file, &mut file).await?;
+            verified = Some(check(&args.file, &mut file).await?);
             file.rewind().await?;
         }
         Box::new(file)
     };
     let kv = client_for(global, &args.ring).await?;
+    let mut selection = Selection::new(&kv, args)?;
+    if verified.is_some_and(|summary| summary.totals.tags > 0) && args.tag.is_empty() {
+        require_transactions(&kv).await?;
+    }
     if !args.overwrite {
         require_empty(&kv, args).await?;
     }
     let (mut written, mut report) = (Totals::default(), progress("imported"));
-    let imported = backup::import(&kv, &mut input, args.transfer.options(), |totals| {
-        written = totals;
-        report(totals);
-    });
+    let options = args.transfer.options();
+    let imported = backup::import_selected(
+        &kv,
+        &mut input,
+        options,
+        |item| selection.wants(item),
+        |totals| {
+            written = totals;
+            report(totals);
+        },
+    );
     let imported = imported.await;
     let summary = imported.map_err(|error| import_failure(&args.file, error, written))?;
+    for tag in selection.missing {
+        if !args.delete_missing {
+            return Err(Failure::failed(
+                format!(
+                    "the file has no tag {}; {} other tag(s) were imported",
+                    key::show(&tag),
+                    written.tags
+                ),
+                "correct the tag; to delete its keys, add --delete-missing",
+            ));
+        }
+        let cleared = backup::clear_tag(&kv, &tag, options).await;
+        cleared.map_err(|error| import_failure(&args.file, error, written))?;
+        eprintln!(
+            "deleted the keys of tag {}, which the file lacks",
+            key::show(&tag)
+        );
+    }
     render::print(global.output, &Report::of(&summary))?;
-    eprintln!("imported into ring {}", args.ring);
+    match args.slots.is_some() || !args.tag.is_empty() {
+        true => eprintln!("imported {} into ring {}", amount(written), args.ring),
+        false => eprintln!("imported into ring {}", args.ring),
+    }
     Ok(())
+}
+
+/// What `--slots` and `--tag` choose.
+struct Selection {
+    /// The ring when the import began, and whether each of its slots is chosen.
+    slots: Option<(Arc<Lookup>, Vec<bool>)>,
+    tags: BTreeSet<Vec<u8>>,
+    /// The `tags` that the file has not shown yet.
+    missing: BTreeSet<Vec<u8>>,
+}
+
+impl Selection {
+    fn new(kv: &KvClient, args: &ImportArgs) -> Result<Self> {
+        let tags = args.tag.iter().map(|tag| key::from_argument(tag, false));
+        let tags: BTreeSet<Vec<u8>> = tags.collect::<Result<_>>()?;
+        let mut slots = None;
+        if let Some(spans) = &args.slots {
+            let ring = kv
+                .ring()
+                .current()
+                .expect("the client has waited for its ring");
+            let mut chosen = vec![false; ring.snapshot().layout.slots.slot_count()];
+            let count = chosen.len();
+            for span in &spans.0 {
+                let span = chosen
+                    .get_mut(span.first as usize..=span.last as usize)
+                    .ok_or_else(|| {
+                        Failure::usage(
+                            format!(
+                                "slot {} does not exist; the ring has {count} slots",
+                                span.last
+                            ),
+                            "correct --slots",
+                        )
+                    })?;
+                span.fill(true);
+            }
+            slots = Some((ring, chosen));
+        }
+        Ok(Self {
+            slots,
+            missing: tags.clone(),
+            tags,
+        })
+    }
+
+    fn wants(&mut self, item: Item<'_>) -> bool {
+        match (&self.slots, item) {
+            (Some((ring, chosen)), Item::Key(key) | Item::Tag(key)) => {
+                chosen[ring.slot(key).index()]
+            }
+            (None, Item::Tag(tag)) => {
+                self.missing.remove(tag);
+                self.tags.is_empty() || self.tags.contains(tag)
+            }
+            (None, Item::Key(_)) => self.tags.is_empty(),
+        }
+    }
+}
+
+/// Fails before the first write if the ring takes no tags. An empty transaction tells.
+async fn require_transactions(kv: &KvClient) -> Result {
+    match kv.txn(TxnRequest::new("\0probe")).await {
+        Ok(_) => Ok(()),
+        Err(error) => Err({
+            eprintln!(
+                "the file has tags, so it needs a ring with transactions; nothing was imported"
+            );
+            super::failure(error)
+        }),
+    }
 }
 
 async fn require_empty(kv: &KvClient, args: &ImportArgs) -> Result {
@@ -322,8 +442,10 @@ fn import_failure(file: &Path, error: BackupError, written: Totals) -> Failure {
 }
 
 fn amount(totals: Totals) -> String {
+    let tags = (totals.tags > 0).then(|| format!("{} tags, ", grouped(totals.tags)));
     format!(
-        "{} keys, {}",
+        "{}{} keys, {}",
+        tags.unwrap_or_default(),
         grouped(totals.keys),
         render::size(totals.bytes)
     )
@@ -349,6 +471,7 @@ struct Report {
     started_at_ms: u64,
     finished_at_ms: u64,
     keys: Wide,
+    tags: Wide,
     /// The size of the keys and values.
     bytes: Wide,
 }
@@ -362,6 +485,7 @@ impl Report {
             started_at_ms: summary.started_at_ms,
             finished_at_ms: summary.finished_at_ms,
             keys: Wide(summary.totals.keys),
+            tags: Wide(summary.totals.tags),
             bytes: Wide(summary.totals.bytes),
         }
     }
@@ -378,6 +502,9 @@ impl Render for Report {
             render::ago(self.started_at_ms)
         )?;
         writeln!(out, "keys      {}", grouped(self.keys.0))?;
+        if self.tags.0 > 0 {
+            writeln!(out, "tags      {}", grouped(self.tags.0))?;
+        }
         writeln!(out, "size      {}", render::size(self.bytes.0))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
+use annulus_cli_base::fill;
 use annulus_client::{Client, Dial};
 use annulus_daemon::Health;
 use annulus_mover::{Config, Metrics, Mover, Perform, RunError};

@@ -1,5 +1,6 @@
 //! `annulus postgres mover`.
 
+use annulus_cli_base::fill;
 use std::{num::NonZeroU64, path::PathBuf};
 
 use clap::Args;

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use annulus_client::AdminError;
-use annulus_control_plane::hints::EARLIER;
+use annulus_util::hints::EARLIER;
 
 use crate::output::{
     hints,
@@ -165,7 +165,7 @@ impl Failure {
     }
 
     /// Adds the earlier requests that explain a rejection, in the control plane's format.
-    pub(crate) fn with_earlier(mut self, earlier: &[String]) -> Self {
+    pub fn with_earlier(mut self, earlier: &[String]) -> Self {
         let reason = format!(" ({})", self.reason.as_deref().unwrap_or_default());
         if !earlier.is_empty()
             && let Some(what) = self.message.strip_suffix(reason.as_str())
@@ -184,7 +184,7 @@ impl Failure {
     }
 
     /// Replaces a rejection's next step, and drops the advice that follows the semicolon in its message.
-    pub(crate) fn with_advice(self, next: &str) -> Self {
+    pub fn with_advice(self, next: &str) -> Self {
         let (Some(reason), Some((fact, _))) = (&self.reason, self.message.split_once("; ")) else {
             return Self {
                 next: next.to_owned(),
@@ -196,7 +196,7 @@ impl Failure {
     }
 
     /// Makes the advice that follows the semicolon in a rejection's message its next step.
-    pub(crate) fn with_own_advice(self) -> Self {
+    pub fn with_own_advice(self) -> Self {
         let reason = format!(" ({})", self.reason.as_deref().unwrap_or_default());
         let own = match self.message.split_once(EARLIER) {
             Some((own, _)) => own,

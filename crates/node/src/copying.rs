@@ -6,8 +6,12 @@ use annulus_kv::CopyLimits;
 use clap::Args;
 use serde::{Deserialize, Deserializer};
 
-use super::config::{self, File};
-use crate::{exit::Result, input::values::parse_rate};
+use annulus_cli_base::daemon::config::{self, File};
+use annulus_cli_base::{exit::Result, fill, input::values::parse_rate};
+
+/// The keys of [`CopyingArgs`] in a configuration file.
+pub const KEYS: &str =
+    "copy_bytes_per_second serve_bytes_per_second zone_bytes_per_second copy_streams serve_streams";
 
 /// Transfer limits. 0 means unlimited.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
@@ -35,12 +39,12 @@ pub struct CopyingArgs {
     pub streams_out: Option<usize>,
 }
 
-pub(super) fn rate<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+pub fn rate<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     config::as_flag(from, parse_rate)
 }
 
 impl CopyingArgs {
-    pub(super) fn merge(&self, file: &File) -> Result<CopyLimits> {
+    pub fn merge(&self, file: &File) -> Result<CopyLimits> {
         let (mut args, file) = (self.clone(), file.parse::<Self>()?);
         fill!(args, file; throttle, throttle_out, throttle_zone, streams, streams_out);
         let defaults = CopyLimits::default();

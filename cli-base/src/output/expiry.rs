@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use annulus_security::Expiry;
 
-use super::tls::date;
+use super::date;
 
 /// Returns a warning if the certificate `what`, or an intermediate that it needs, is overdue.
 pub fn certificate_warning(what: &str, expiry: &Expiry) -> Option<String> {

@@ -1,18 +1,25 @@
 //! Logging to standard error. A reader that exits or stalls never stops a daemon.
 
 mod filter;
+pub mod format;
 mod limit;
+pub mod stderr;
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
     io::{self, IsTerminal},
 };
 
-pub use annulus_cli_admin::logging::{LogFormat, format, message, stderr};
 use tracing::Level;
 use tracing_subscriber::{EnvFilter, layer::SubscriberExt, util::SubscriberInitExt};
 
+pub use self::format::LogFormat;
 use crate::output::shorten::shorten_lines;
+
+/// Writes a message regardless of the log filter. Only a JSON log shows `level`.
+pub fn message(level: Level, text: &str) {
+    stderr::write(format::line(level, text));
+}
 
 /// Installs the subscriber. Daemons log from `info` and other commands only errors, unless
 /// `ANNULUS_LOG` says otherwise.

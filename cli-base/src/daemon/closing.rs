@@ -50,7 +50,7 @@ impl Closing {
 }
 
 /// Waits for the end of standard input.
-pub(super) async fn stdin_closed() {
+pub async fn stdin_closed() {
     let mut stdin = tokio::io::stdin();
     let mut ignored = [0; 64];
     // Input is discarded, and a read error counts as the end of input.

@@ -3,10 +3,9 @@
 //! Servers without typed conditions and error metadata express these facts only as sentences. Their
 //! wording is frozen, so this file must not follow changes to current messages.
 
-use crate::output::views::ChangeKind;
 use std::collections::BTreeMap;
 
-use annulus_membership::{condition::Code, rejection::cause};
+use annulus_membership::{condition::Code, names::ChangeKind, rejection::cause};
 use annulus_proto::v1;
 
 /// Derives the conditions that `annulus check` needs from an old server's status messages.

@@ -234,7 +234,11 @@ mod tests {
     use std::{cell::Cell, future::ready};
 
     use super::*;
-    use crate::daemons::{flags::DaemonArgs, keys, tests::parse};
+    use crate::daemon::{
+        flags::DaemonArgs,
+        keys::{self, Keys},
+        testing::parse,
+    };
 
     #[derive(Args)]
     struct Flags {
@@ -246,7 +250,10 @@ mod tests {
 
     fn settings(flags: &str, text: &str) -> Result<Settings> {
         let (global, args, _file) = parse::<Flags>(flags, text);
-        Settings::load(&Daemon::load(&global, &args.daemon, keys::KV)?, &args.stop)
+        Settings::load(
+            &Daemon::load(&global, &args.daemon, Keys("test", &[keys::STOP], &[]))?,
+            &args.stop,
+        )
     }
 
     fn stopping(phase: Phase) -> (watch::Sender<Phase>, Stopping) {

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, path::PathBuf};
 
-use annulus_control_plane::DEFAULT_WEIGHT;
+use annulus_membership::DEFAULT_WEIGHT;
 use annulus_ring::{Endpoint, NodeId, RingName, Weight, Zone};
 use annulus_security::{Mode, Tls};
 use clap::Args;

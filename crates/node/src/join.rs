@@ -1,6 +1,6 @@
 //! `--join`: a node requests its own join, with its own credentials or an operator's.
 
-use annulus_control_plane::names::ChangeKind;
+use annulus_membership::names::ChangeKind;
 use std::{
     path::PathBuf,
     time::{Duration, SystemTime},
@@ -16,13 +16,16 @@ use clap::Args;
 use serde::Deserialize;
 use tracing::{info, warn};
 
-use super::config::{self, File};
-use crate::{
+use annulus_cli_base::daemon::config::{self, File};
+use annulus_cli_base::{
     exit::{Failure, Kind, Result},
+    fill,
     input::Global,
     output::{expiry::certificate_warning, hints},
 };
 
+/// The keys of [`JoinArgs`] in a configuration file.
+pub const KEYS: &str = "join operator_cert operator_key";
 /// How often a data node checks whether the leader has accepted it. This makes no call.
 pub const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest delay between two reads of the ring, while the join is queued or the servers are unavailable.
@@ -182,8 +185,8 @@ pub async fn request(admin: &AdminClient, ring: &RingName, node: &NodeId) -> Res
 pub struct Joiner {
     args: JoinArgs,
     global: Global,
-    pub(super) ring: RingName,
-    pub(super) node: NodeId,
+    pub ring: RingName,
+    pub node: NodeId,
     /// Created on first use, so that a member starts even if the operator's certificate has expired.
     admin: Option<AdminClient>,
     /// The open change that makes this node a member, as last seen.
@@ -218,11 +221,11 @@ impl Joiner {
         }
     }
 
-    pub(super) fn is_enabled(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.args.join
     }
 
-    pub(super) fn admin(&mut self) -> Result<AdminClient> {
+    pub fn admin(&mut self) -> Result<AdminClient> {
         if let Some(admin) = &self.admin {
             return Ok(admin.clone());
         }
@@ -230,7 +233,7 @@ impl Joiner {
         Ok(self.admin.insert(self.global.admin()?).clone())
     }
 
-    pub(super) fn log(&self, failure: Failure) -> Kind {
+    pub fn log(&self, failure: Failure) -> Kind {
         let failure = self.args.name_flags(failure);
         let reason = hints::fill(&failure.to_string(), self.ring.as_str());
         warn!(%reason, "cannot join yet, retrying");

@@ -1,25 +1,47 @@
-//! `annulus kv serve`: one node of the reference key-value store.
+//! Runs one node of the key-value store, for `annulus kv serve` or with a user's services.
 
 use std::num::NonZeroU32;
 
-use annulus_kv::{KvConfig, Server};
+use annulus_cli_base::{
+    daemon::{
+        cannot_start,
+        config::required,
+        flags::{Daemon, DaemonArgs, NodeArgs},
+        keys::{DAEMON, GLOBAL, Keys, NODE, STOP},
+        stopping::{StopArgs, Stopping},
+    },
+    exit::{Failure, Result},
+    input::{Global, values},
+};
+use annulus_kv::{KvConfig, Server, Services};
 use annulus_security::Limits;
 use clap::Args;
 use serde::Deserialize;
 
-use super::{
-    config::required,
-    copying::CopyingArgs,
-    flags::{Daemon, DaemonArgs, NodeArgs},
-    join::{JoinArgs, Joiner},
-    keys,
-    stopping::{StopArgs, Stopping},
+use crate::{
+    copying::{self, CopyingArgs},
+    join::{self, JoinArgs, Joiner},
     storage::StorageArgs,
 };
-use crate::{
-    exit::{Failure, Result},
-    input::{Global, values},
-};
+
+const OWN_KEYS: &str = "engine memory ease_copies shadow_reads replicate_delay_ms";
+/// The keys of the configuration file.
+pub const KEYS: Keys = Keys(
+    "kv serve",
+    &[
+        NODE,
+        DAEMON,
+        GLOBAL,
+        copying::KEYS,
+        join::KEYS,
+        STOP,
+        OWN_KEYS,
+    ],
+    &[],
+);
+
+/// Adds a user's services.
+pub type Setup = Box<dyn FnOnce(&mut Services) + Send>;
 
 /// `annulus kv serve`.
 #[derive(Clone, Debug, Default, Args)]
@@ -55,9 +77,9 @@ struct File {
     replicate_delay_ms: Option<u64>,
 }
 
-/// Runs `annulus kv serve` until a signal arrives.
-pub async fn run(global: &Global, args: &KvServeArgs) -> Result {
-    let daemon = Daemon::load(global, &args.daemon, keys::KV)?;
+/// Runs the node until a signal arrives.
+pub async fn run(global: &Global, args: &KvServeArgs, keys: Keys, setup: Option<Setup>) -> Result {
+    let daemon = Daemon::load(global, &args.daemon, keys)?;
     let config = settings(&daemon, args)?;
     let storage = args.storage.merge(&daemon.file)?;
     let joining = args.joining.merge(&daemon.file)?;
@@ -66,23 +88,35 @@ pub async fn run(global: &Global, args: &KvServeArgs) -> Result {
     let stopping = Stopping::listen(&daemon, &args.stop).await?;
     // A startup error may suggest a command with the placeholders `RING NODE`. Fill in the real names.
     let names = format!("{} {}", config.ring, config.node_id);
+    let has_services = setup.is_some();
+    let start = match setup {
+        Some(setup) => Server::start_with_services(config, storage, setup),
+        None => Server::start_with_store(config, Limits::default(), storage),
+    };
     // Converting a data directory can take hours. The store opens on a blocking thread, and survives
     // an exit at any point.
     let started = tokio::select! {
         biased;
-        started = Server::start_with_store(config, Limits::default(), storage) => started,
+        started = start => started,
         () = stopping.requested() => {
             eprintln!("stopped while opening the store; the next start continues from here");
             return Ok(());
         }
     };
-    let server = started
-        .map_err(|error| super::cannot_start(error.to_string().replace("RING NODE", &names)))?;
+    let server =
+        started.map_err(|error| cannot_start(error.to_string().replace("RING NODE", &names)))?;
     let next = "restart the process; it recovers from its data directory";
     eprintln!("listening on {}", server.local_addr());
-    let join = joiner.run(|| server.status());
+    let join = async {
+        if has_services {
+            server.has_suitable_ring().await;
+        }
+        joiner.run(|| server.status()).await;
+    };
     tokio::select! {
+        biased;
         () = stopping.wait(join, |away, timeout| server.hand_over(away, timeout)) => {}
+        reason = server.unsuitable_ring(), if has_services => return Err(Failure::refused(reason, "")),
         reason = server.ended() => return Err(Failure::failed(reason, next)),
     }
     server.shutdown().await;
@@ -118,7 +152,7 @@ fn settings(daemon: &Daemon, args: &KvServeArgs) -> Result<KvConfig> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::daemons::tests::parse;
+    use annulus_cli_base::daemon::testing::parse;
 
     #[test]
     fn flags_override_and_supplement_the_configuration_file() {
@@ -126,7 +160,7 @@ mod tests {
                     copy_streams = 2\nserve_streams = 3\nease_copies = false\nshadow_reads = 9\n\
                     metrics_listen = '127.0.0.1:2'";
         let (global, args, _file) = parse::<KvServeArgs>("--node flag --zone z --streams 0", text);
-        let daemon = Daemon::load(&global, &args.daemon, keys::KV).expect("known keys");
+        let daemon = Daemon::load(&global, &args.daemon, KEYS).expect("known keys");
         let config = settings(&daemon, &args).expect("complete");
         assert_eq!(
             (config.node_id.as_str(), config.ring.as_str()),

@@ -7,8 +7,8 @@ use annulus_kv::{
 use clap::Args;
 use serde::{Deserialize, Deserializer};
 
-use super::config::{self, File};
-use crate::{exit::Result, input::values::parse_size};
+use annulus_cli_base::daemon::config::{self, File};
+use annulus_cli_base::{exit::Result, fill, input::values::parse_size};
 
 /// Storage settings.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
@@ -53,7 +53,7 @@ fn parse_memory(text: &str) -> Result<u64, String> {
 }
 
 impl StorageArgs {
-    pub(super) fn merge(&self, file: &File) -> Result<StoreOptions> {
+    pub fn merge(&self, file: &File) -> Result<StoreOptions> {
         let (mut args, file) = (self.clone(), file.parse::<Self>()?);
         fill!(args, file; engine, memory);
         let mut options = StoreOptions::default();
@@ -66,11 +66,10 @@ impl StorageArgs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        daemons::{
+    use annulus_cli_base::{
+        daemon::{
             flags::{Daemon, DaemonArgs},
-            keys,
-            tests::parse,
+            testing::parse,
         },
         exit::Kind,
     };
@@ -85,7 +84,7 @@ mod tests {
 
     fn options(flags: &str, text: &str) -> Result<StoreOptions> {
         let (global, args, _file) = parse::<Flags>(flags, text);
-        let daemon = Daemon::load(&global, &args.daemon, keys::KV)?;
+        let daemon = Daemon::load(&global, &args.daemon, crate::serve::KEYS)?;
         args.storage.merge(&daemon.file)
     }
 

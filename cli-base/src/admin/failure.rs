@@ -8,7 +8,7 @@ use std::{
 use annulus_client::{AdminError, admin::ErrorLog};
 use annulus_membership::rejection::cause;
 
-use super::{released, survey::server_errors};
+use super::released;
 use crate::exit::{Failure, Kind};
 
 /// The advice to print after a malformed response.
@@ -25,7 +25,7 @@ pub const CHOOSE_CLUSTER: &str = "remove the other cluster's servers from --endp
 
 /// The details of recent admin errors, which [`AdminError`] has no fields for. It is global, so that the
 /// conversion to [`Failure`] in `?` can look them up.
-pub(super) static ERRORS: LazyLock<ErrorLog> = LazyLock::new(ErrorLog::default);
+pub static ERRORS: LazyLock<ErrorLog> = LazyLock::new(ErrorLog::default);
 
 /// Whether a connection failed in the TLS handshake.
 pub fn is_handshake(error: &AdminError) -> bool {
@@ -33,7 +33,7 @@ pub fn is_handshake(error: &AdminError) -> bool {
 }
 
 /// The advice to print after an admin call failed in the TLS handshake.
-pub(super) fn handshake_advice(error: &AdminError) -> &'static str {
+pub fn handshake_advice(error: &AdminError) -> &'static str {
     let details = ERRORS.details(error);
     if details.wrong_role == details.handshake_failed {
         "this command needs a control-plane server, not a relay or a node; list the servers in \
@@ -51,6 +51,20 @@ pub fn metadata(error: &AdminError) -> BTreeMap<String, String> {
         released::complete_metadata(name, message, &mut metadata);
     }
     metadata
+}
+
+/// Lists each server's last error, without the error kind, which the caller prints.
+pub fn server_errors(error: &AdminError) -> String {
+    match error {
+        AdminError::Unavailable { tried } | AdminError::Unknown { tried } if !tried.is_empty() => {
+            let each = tried.iter().map(|(at, why)| format!("{at}: {why}"));
+            each.collect::<Vec<_>>().join("; ")
+        }
+        error => error
+            .to_string()
+            .trim_start_matches("unavailable: ")
+            .to_owned(),
+    }
 }
 
 impl From<AdminError> for Failure {

@@ -7,7 +7,7 @@ use serde::{
     de::{DeserializeOwned, Error},
 };
 
-use super::keys::{self, Keys};
+use super::keys::Keys;
 pub use crate::input::config::{as_flag, duration};
 use crate::{
     exit::{Failure, Result},
@@ -126,9 +126,9 @@ fn check_keys(table: &toml::Table, prefix: &str, keys: Keys) -> Result<(), Strin
 }
 
 fn unknown(found: &str, keys: Keys) -> String {
-    for other in [keys::SERVE, keys::KV] {
+    for other in keys.2 {
         if other.known().contains(&found) {
-            let [other, own] = [other, keys].map(|keys| format!("annulus {}", keys.0));
+            let [other, own] = [*other, keys].map(|keys| format!("annulus {}", keys.0));
             return format!("`{found}` is a key of `{other}`, not of `{own}`");
         }
     }
@@ -177,10 +177,14 @@ mod tests {
     struct Limits {
         soak_ms: Option<u64>,
     }
-    const KEYS: Keys = Keys("serve", &["listen limits limits.soak_ms"]);
+    const KEYS: Keys = Keys(
+        "serve",
+        &["listen limits limits.soak_ms"],
+        &[Keys("kv serve", &["node"], &[])],
+    );
 
     fn parse(text: &str) -> Result<Example> {
-        let file = crate::daemons::tests::file(text);
+        let file = crate::daemon::testing::file(text);
         File::load(Some(file.path()), KEYS)?.parse()
     }
 

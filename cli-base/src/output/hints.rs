@@ -1,8 +1,8 @@
 //! Replaces the placeholder `RING` in the commands that responses and errors suggest.
 
-pub use annulus_control_plane::hints::fill;
 use annulus_proto::v1::MutationResponse;
 use annulus_ring::RingName;
+pub use annulus_util::hints::fill;
 
 /// Applies [`fill`] to each text in place.
 pub fn fill_all<'a>(texts: impl IntoIterator<Item = &'a mut String>, ring: &str) {
@@ -18,4 +18,11 @@ pub fn notes(response: &MutationResponse, ring: &RingName) -> Vec<String> {
         .iter()
         .map(|note| fill(note, ring.as_str()))
         .collect()
+}
+
+/// The next step after the leader has aborted a change that `command` repeats.
+pub fn unreadable_advice(command: &str) -> String {
+    format!(
+        "no moving key was lost; resolve the cause and repeat the change, or drop such keys with `{command}`"
+    )
 }

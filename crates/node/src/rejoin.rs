@@ -1,6 +1,6 @@
 //! `--join` of a cache node: keeps the node in the ring, unless an operator has taken it out.
 
-use annulus_control_plane::names::ChangeKind;
+use annulus_membership::names::ChangeKind;
 use std::{
     path::{Path, PathBuf},
     time::Duration,
@@ -13,9 +13,9 @@ use annulus_util::Backoff;
 use tracing::{info, warn};
 
 use super::join::{self, Joiner, MAX_POLL_DELAY, STATUS_INTERVAL};
-use crate::{
+use annulus_cli_base::{
     exit::{Failure, Kind, Result},
-    output::{hints, progress::unreadable_advice},
+    output::hints::{self, unreadable_advice},
 };
 
 /// The longest delay between two reads of the ring while the node is on its way in.
