@@ -19,7 +19,7 @@ struct Package {
     is_reflected: bool,
 }
 
-const PACKAGES: [Package; 5] = [
+const PACKAGES: [Package; 6] = [
     Package {
         include: "proto",
         source: "proto/annulus/v1",
@@ -43,6 +43,12 @@ const PACKAGES: [Package; 5] = [
         source: "examples/counter",
         output: "examples/counter/src/generated",
         is_reflected: false,
+    },
+    Package {
+        include: "examples/ledger",
+        source: "examples/ledger",
+        output: "examples/ledger/src/generated",
+        is_reflected: true,
     },
     Package {
         include: "stores/kv/examples/sharded_service",
