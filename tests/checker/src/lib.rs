@@ -5,4 +5,5 @@ pub mod admin;
 pub mod judge;
 pub mod layout;
 pub mod prober;
+pub mod serial;
 pub mod slots;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use annulus_kv::{
-    KvClient, KvClientConfig,
+    Entry, KvClient, KvClientConfig,
     backup::{self, BackupError, Options},
 };
 use bytes::Buf as _;
@@ -41,6 +41,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3_600);
 const PREAMBLE_BYTES: usize = 12;
 const CHECKSUM_BYTES: usize = 8;
 const BLOCK_FRAME: u8 = 2;
+const TAGS_FRAME: u8 = 4;
+const FIRST_PART: u8 = 1;
 
 /// Exports the ring a few times, and then only keeps watching it.
 ///
@@ -130,24 +132,55 @@ async fn export(
     Ok(())
 }
 
-/// Reads a verified file by the format that the manual gives.
-pub(crate) fn parse(file: &[u8]) -> Result<BTreeMap<String, Value>, String> {
-    let mut values = BTreeMap::new();
-    let mut frames = &file[PREAMBLE_BYTES..];
+/// The payloads of a verified file's frames of one kind, by the format that the manual gives.
+fn frames(file: &[u8], wanted: u8) -> Vec<&[u8]> {
+    let (mut frames, mut payloads) = (&file[PREAMBLE_BYTES..], Vec::new());
     while !frames.is_empty() {
         let (kind, length) = (frames.get_u8(), frames.get_u32() as usize);
-        let mut payload = &frames[..length];
+        payloads.extend((kind == wanted).then_some(&frames[..length]));
         frames = &frames[length + CHECKSUM_BYTES..];
-        while kind == BLOCK_FRAME && !payload.is_empty() {
-            let lengths = (payload.get_u32() as usize, payload.get_u32() as usize);
-            let (key, rest) = payload.split_at(lengths.0);
-            let (value, rest) = rest.split_at(lengths.1);
-            payload = rest;
-            let key = String::from_utf8_lossy(key);
-            if values.insert(key.to_string(), read_back(value)).is_some() {
+    }
+    payloads
+}
+
+fn record(payload: &mut &[u8]) -> Entry {
+    let lengths = (payload.get_u32() as usize, payload.get_u32() as usize);
+    (
+        payload.copy_to_bytes(lengths.0),
+        payload.copy_to_bytes(lengths.1),
+    )
+}
+
+/// The plain keys of a verified file.
+pub(crate) fn parse(file: &[u8]) -> Result<BTreeMap<String, Value>, String> {
+    let mut values = BTreeMap::new();
+    for mut payload in frames(file, BLOCK_FRAME) {
+        while !payload.is_empty() {
+            let (key, value) = record(&mut payload);
+            let key = String::from_utf8_lossy(&key);
+            if values.insert(key.to_string(), read_back(&value)).is_some() {
                 return Err(format!("EXPORT: the file has {key} twice"));
             }
         }
     }
     Ok(values)
+}
+
+/// The tags of a verified file.
+pub(crate) fn parse_tags(file: &[u8]) -> BTreeMap<String, Vec<Entry>> {
+    let mut tags = BTreeMap::<String, Vec<Entry>>::new();
+    for mut payload in frames(file, TAGS_FRAME) {
+        while !payload.is_empty() {
+            let (flags, length, count) = (payload.get_u8(), payload.get_u32(), payload.get_u32());
+            let tag = payload.copy_to_bytes(length as usize);
+            let rows = tags
+                .entry(String::from_utf8_lossy(&tag).into_owned())
+                .or_default();
+            if flags & FIRST_PART != 0 {
+                rows.clear();
+            }
+            rows.extend((0..count).map(|_| record(&mut payload)));
+        }
+    }
+    tags
 }

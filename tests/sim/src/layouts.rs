@@ -29,6 +29,8 @@ pub struct Layouts {
     pub warms_up: bool,
     /// Whether it has no warm-up at all, so that the leader aborts its planned moves.
     pub warm_up_is_off: bool,
+    /// Whether the ring has hash tags, and clients that run transactions.
+    pub has_tags: bool,
     /// Its rf and w, if it has several replicas.
     pub cache_quorum: Option<(u32, u32)>,
 }

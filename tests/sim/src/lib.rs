@@ -44,6 +44,7 @@ pub mod returns;
 pub mod run;
 pub mod scenario;
 pub mod supervisor;
+pub mod tags;
 pub mod unreadable;
 pub mod voters;
 pub mod watcher;

@@ -93,6 +93,8 @@ pub struct DriverState {
     pub damage: Option<Damage>,
     /// The replicas that each node last listed. Nodes list them only while this is `Some`.
     pub replicas: Option<BTreeMap<String, NodeReplicas>>,
+    /// The calls on tags.
+    pub tags: crate::tags::History,
     /// Whether an export is running or still to come.
     pub exports: bool,
     /// The first time that the ring's status misreported availability. The run continues, because a more
@@ -286,6 +288,7 @@ impl Operator {
             slot_bits: SLOT_BITS,
             kind: kind.to_owned(),
             layout: layouts.initial.name().to_owned(),
+            hash_tags: layouts.has_tags,
             rf,
             w: quorum,
             r: quorum,

@@ -197,6 +197,16 @@ pub enum Disks {
 /// As [`run`]. With `blackout`, the run ends with all nodes losing power at once.
 #[must_use]
 pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
+    simulate(seed, record, blackout, false)
+}
+
+/// As [`run`], on a ring with transactions. The seed's ring must be durable.
+#[must_use]
+pub fn run_with_tags(seed: u64, record: Record) -> Run {
+    simulate(seed, record, None, true)
+}
+
+fn simulate(seed: u64, record: Record, blackout: Option<Disks>, has_tags: bool) -> Run {
     let began = cpu();
     let mut random = fastrand::Rng::with_seed(seed);
     let mut world = World::new(seed, record);
@@ -204,7 +214,10 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     let layouts = if blackout.is_some() {
         Layouts::default()
     } else {
-        Layouts::of_sweep(seed)
+        Layouts {
+            has_tags,
+            ..Layouts::of_sweep(seed)
+        }
     };
     let incident = blackout.is_none().then(|| Incident::of(seed, layouts));
     let (nodes, initial_members) = if layouts.chains {
@@ -233,6 +246,9 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     world.add_prober();
     world.add_canary();
     extras.install(&mut world, seed, layouts);
+    if has_tags {
+        crate::tags::install(&mut world);
+    }
     let balances = blackout.is_none() && balance::balances(seed);
     let mut balancing = balances.then(|| Balancing::new(&world, seed));
     world.say(&format!(
@@ -271,6 +287,9 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
         until(&mut world, EXPORT_WITHIN, "the last export", |world| {
             world.shared.with(|state| !state.exports)
         })?;
+        if has_tags {
+            crate::tags::audit(&mut world)?;
+        }
         audit(&mut world)
     }));
     let broken = match outcome {

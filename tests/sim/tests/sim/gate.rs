@@ -40,6 +40,16 @@ fn clusters_keep_every_guarantee_under_every_fault() {
 }
 
 #[test]
+fn transactions_stay_serializable_under_faults() {
+    check(
+        "tags",
+        &annulus_sim::tags::KINDS.into(),
+        1,
+        crate::tags::sweep,
+    );
+}
+
+#[test]
 fn exclusive_rings_keep_every_guarantee_under_every_fault() {
     let expected = annulus_sim::exclusive::everything().collect();
     check("exclusive", &expected, SEED_STRIDE, |seeds| {

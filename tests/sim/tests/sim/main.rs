@@ -3,7 +3,7 @@
 //! `ANNULUS_SIM_SEEDS` sets how many runs with enough activity are required. `ANNULUS_SIM_SEED` (`cargo x
 //! sim SEED`) runs one seed and prints its events. `RUST_LOG=info` adds server and node logs.
 //! Every seed also simulates a control-plane outage and an external ring, and every third an exclusive ring. The first
-//! third also hold a standing fault.
+//! third also hold a standing fault, and run again with transactions.
 //! With `ANNULUS_SIM_BALANCER=1`, only the seeds that
 //! run the load balancer are simulated. `gate.rs` runs fewer seeds, chosen so that every fault occurs.
 
@@ -23,6 +23,8 @@ mod procedures;
 mod refills;
 mod restarts;
 mod returns;
+mod tag_model;
+mod tags;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -124,6 +126,7 @@ fn every_promise_holds() {
         assert_eq!(empty_starts::run(seed, Record::printed()).broken, None);
         assert_eq!(returns::run(seed, Record::printed()).broken, None);
         plain::sweep(&[seed]);
+        tags::sweep(&[seed]);
         if seed.is_multiple_of(contained::DEAD_CACHE_STRIDE) {
             let run = contained::run_dead_cache(seed, Record::printed());
             assert_eq!(run.broken, None);
@@ -149,6 +152,7 @@ fn every_promise_holds() {
         external::sweep(&seeds);
         outages::sweep(&seeds);
         plain::sweep(&seeds[..seeds.len().div_ceil(3)]);
+        tags::sweep(&seeds[..seeds.len().div_ceil(3)]);
         contained::sweep(&seeds[..seeds.len().div_ceil(3)]);
     }
     sweep(first, required);
