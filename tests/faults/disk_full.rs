@@ -19,7 +19,7 @@ use crate::setup::{self, RING, owned};
 const FILLER: &str = "filler";
 
 /// Fills the disk with one large file.
-fn fill(disk: &Path) {
+pub fn fill(disk: &Path) {
     let filler = File::options()
         .create(true)
         .append(true)
@@ -35,7 +35,7 @@ fn fill(disk: &Path) {
     }
 }
 
-fn free(disk: &Path) {
+pub fn free(disk: &Path) {
     remove_file(disk.join(FILLER)).expect("it was filled");
 }
 

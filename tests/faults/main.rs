@@ -13,6 +13,7 @@ mod failed_sync;
 mod growth;
 mod half_open;
 mod kill_and_freeze;
+mod ledger;
 mod lone_node;
 mod own_data;
 mod partitions;

@@ -1,7 +1,7 @@
 //! The guides, examples and integrations work as documented.
 
 pub mod documentation;
-mod examples;
+pub mod examples;
 mod findings;
 mod grpcurl;
 pub mod redis;

@@ -4,6 +4,7 @@ mod aging;
 mod cli;
 mod failures;
 mod guides;
+mod ledger;
 mod lifecycle;
 mod monitoring;
 mod nodes;

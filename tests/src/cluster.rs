@@ -45,6 +45,8 @@ pub struct Cluster {
     pki: OnceLock<Arc<Pki>>,
     /// Flags and their values for new data nodes.
     node_options: BTreeMap<String, String>,
+    /// Runs new data nodes instead of `annulus kv serve`.
+    node_program: Option<PathBuf>,
     // Dropped last, after the processes that write into it.
     dir: TempDir,
 }
@@ -56,7 +58,7 @@ pub struct Setup {
     pub config: String,
     /// Runs each process in its own namespaces on this network. By default they share loopback.
     pub network: Option<Network>,
-    /// The TLS mode of all daemons, on loopback only. The default is plaintext.
+    /// The TLS mode of all daemons. The default is plaintext.
     pub tls: Option<Mode>,
 }
 
@@ -204,6 +206,7 @@ impl Cluster {
             tls: setup.tls,
             pki: OnceLock::new(),
             node_options: BTreeMap::new(),
+            node_program: None,
             dir,
         };
         for id in 1..=servers {
@@ -240,7 +243,7 @@ impl Cluster {
         let data_dir = place.data_dir.display().to_string();
         let more = ["--listen", &place.endpoint, "--data-dir", &data_dir];
         args.extend(more.map(str::to_owned));
-        if self.network.is_some() {
+        if self.network.is_some() && self.tls != Some(Mode::Require) {
             args.push("--insecure".to_owned());
         }
         let mut process = Process::new(name, &self.binary, self.dir.path(), args);
@@ -257,6 +260,9 @@ impl Cluster {
     /// Gives a daemon its certificate, if the cluster uses TLS.
     pub fn secure(&self, process: &mut Process, identity: &str, endpoint: &str) {
         if let Some(mode) = self.tls {
+            if let (Some(_), Some((host, _))) = (&self.network, endpoint.rsplit_once(':')) {
+                let _ = self.pki().tls_at(identity, &[host.to_owned()]);
+            }
             self.pki().configure(process, identity, mode);
             self.pki().register(endpoint, identity);
         }
@@ -356,6 +362,11 @@ impl Cluster {
         self.node_options.insert(flag.to_owned(), value.to_owned());
     }
 
+    /// Runs the data nodes that are added from now on with a program that is built on `annulus-node`.
+    pub fn set_node_program(&mut self, program: &Path) {
+        self.node_program = Some(program.to_owned());
+    }
+
     /// Prepares a data node's process without starting it.
     #[must_use]
     pub fn plan(&self, plan: &NodePlan<'_>) -> Node {
@@ -388,7 +399,11 @@ impl Cluster {
         if let Some(delay) = replicate_delay_ms {
             option("--replicate-delay-ms", delay.to_string());
         }
-        let mut process = self.process(&folder, &place, args);
+        let subcommand = if self.node_program.is_some() { 2 } else { 0 };
+        let mut process = self.process(&folder, &place, args.split_off(subcommand));
+        if let Some(program) = &self.node_program {
+            process.set_binary(program);
+        }
         self.secure(
             &mut process,
             &format!("node/{name}?ring={ring}"),

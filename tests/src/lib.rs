@@ -31,6 +31,7 @@ pub mod process;
 pub mod proxy;
 pub mod records;
 pub mod stand_in;
+pub mod tellers;
 pub mod timeline;
 pub mod wait;
 

@@ -48,11 +48,17 @@ impl Pki {
     /// The credentials of `identity`, issued on first use.
     #[must_use]
     pub fn tls(&self, identity: &str) -> Tls {
+        self.tls_at(identity, &[])
+    }
+
+    /// As [`Self::tls`]. A certificate that this call issues is valid for `hosts`.
+    #[must_use]
+    pub fn tls_at(&self, identity: &str, hosts: &[String]) -> Tls {
         let State { authority, issued } = &mut *self.state();
         let issue = || {
             let name = identity.replace(['/', '?', '=', '&'], "-");
             let files = TlsFiles::in_dir(&self.dir, &name);
-            write_certificate(authority, identity, &files, CERT_VALIDITY);
+            write_certificate(authority, identity, hosts, &files, CERT_VALIDITY);
             Tls::load(files).expect("valid files")
         };
         issued
@@ -89,7 +95,13 @@ impl Pki {
     /// Replaces the key and certificate of `identity`, and returns the new expiry.
     pub fn renew(&self, identity: &str, valid_for: Duration) -> SystemTime {
         let tls = self.tls(identity);
-        write_certificate(&self.state().authority, identity, tls.files(), valid_for)
+        write_certificate(
+            &self.state().authority,
+            identity,
+            &[],
+            tls.files(),
+            valid_for,
+        )
     }
 
     /// Renews every certificate.
@@ -128,10 +140,13 @@ fn parse(identity: &str) -> Identity {
 fn write_certificate(
     ca: &Authority,
     identity: &str,
+    hosts: &[String],
     files: &TlsFiles,
     valid_for: Duration,
 ) -> SystemTime {
-    let issued = ca.issue(&parse(identity), &[], valid_for).expect(identity);
+    let issued = ca
+        .issue(&parse(identity), hosts, valid_for)
+        .expect(identity);
     replace(&files.key, &issued.key_pem);
     replace(&files.cert, &issued.cert_pem);
     issued.expires_at

@@ -45,6 +45,29 @@ struct Running {
     pid: u32,
 }
 
+/// The CPU time of a running process.
+///
+/// # Panics
+/// If it has ended.
+#[must_use]
+pub fn cpu_time_of(pid: u32) -> Duration {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"));
+    let stat = stat.unwrap_or_else(|error| panic!("process {pid}: {error}"));
+    // The second field is the parenthesized program name, which may contain spaces, so count from its
+    // end.
+    let fields: Vec<&str> = match stat.rsplit_once(')') {
+        Some((_, rest)) => rest.split_whitespace().collect(),
+        None => Vec::new(),
+    };
+    let ticks = |at: usize| fields.get(at).and_then(|field| field.parse::<u64>().ok());
+    match (ticks(11), ticks(12)) {
+        (Some(user), Some(kernel)) => {
+            Duration::from_millis((user + kernel) * 1_000 / TICKS_PER_SECOND)
+        }
+        _ => panic!("/proc/{pid}/stat reads {stat:?}"),
+    }
+}
+
 impl Process {
     /// Prepares the command `BINARY ARGS.. --until-stdin-closes` without starting it. A test's first call
     /// blocks while too many other tests run daemons.
@@ -225,21 +248,7 @@ impl Process {
     /// If the process is not running.
     #[must_use]
     pub fn cpu_time(&self) -> Duration {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid()));
-        let stat = stat.unwrap_or_else(|error| panic!("{}: {error}", self.name));
-        // The second field is the parenthesized program name, which may contain spaces, so count from its
-        // end.
-        let fields: Vec<&str> = match stat.rsplit_once(')') {
-            Some((_, rest)) => rest.split_whitespace().collect(),
-            None => Vec::new(),
-        };
-        let ticks = |at: usize| fields.get(at).and_then(|field| field.parse::<u64>().ok());
-        match (ticks(11), ticks(12)) {
-            (Some(user), Some(kernel)) => {
-                Duration::from_millis((user + kernel) * 1_000 / TICKS_PER_SECOND)
-            }
-            _ => panic!("/proc/{}/stat reads {stat:?}", self.pid()),
-        }
+        cpu_time_of(self.pid())
     }
 
     /// Returns the whole log, across restarts.

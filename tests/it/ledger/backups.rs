@@ -1,0 +1,86 @@
+//! Restoring tags after an accepted loss.
+
+use annulus_ledger::client::Ledger;
+use annulus_tests::{
+    cluster::{CHANGE_TIMEOUT, Setup},
+    wait::until,
+};
+
+use super::{NODES, RING, deposit, run, start, until_check};
+
+const TORN: &str = "part of a transaction";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts a cluster"]
+async fn an_accepted_loss_is_reported_and_only_the_chosen_tags_are_restored() {
+    let mut cluster = start(Setup::default()).await;
+    let client = cluster.client(RING).await;
+    let ledger = Ledger::new(client.clone());
+    let slot = |tenant: &str| client.lookup(tenant.as_bytes()).unwrap().slot;
+    let tenants = ["a", "b", "c", "new"];
+    assert!(tenants[1..].iter().all(|other| slot(other) != slot("a")));
+    for tenant in &tenants[..3] {
+        ledger.transfer(deposit(tenant, "first", 1)).await.unwrap();
+    }
+    let file = cluster.dir().join("ledger.kv").display().to_string();
+    assert!(
+        run(&cluster, &format!("kv export ledger {file}"))
+            .await
+            .done()
+            .stdout
+            .contains("tags      3")
+    );
+    for tenant in tenants {
+        ledger
+            .transfer(deposit(tenant, "second", 10))
+            .await
+            .unwrap();
+    }
+    let import = format!("kv import ledger {file}");
+    let _ = run(&cluster, &import).await.refused(&["already has keys"]);
+    let _ = run(
+        &cluster,
+        &format!("{import} --overwrite --slots {}", slot("a")),
+    )
+    .await
+    .done();
+    assert_eq!(ledger.total().await.unwrap(), 1 + 11 + 11 + 10);
+    let _ = run(&cluster, &format!("{import} --overwrite --tag b --tag new"))
+        .await
+        .ended_with(1, &["--delete-missing"]);
+    assert_eq!(ledger.total().await.unwrap(), 1 + 1 + 11 + 10);
+    let _ = run(
+        &cluster,
+        &format!("{import} --overwrite --tag new --delete-missing"),
+    )
+    .await
+    .done();
+    assert_eq!(ledger.total().await.unwrap(), 1 + 1 + 11);
+
+    let _ = run(
+        &cluster,
+        "ring liveness ledger --suspect-after 2s --down-after 2s",
+    )
+    .await
+    .done();
+    for (name, _) in &NODES[1..] {
+        cluster.nodes.get_mut(*name).unwrap().process.kill().await;
+    }
+    cluster.add_nodes(RING, &[("n5", "z2")]).await;
+    until(CHANGE_TIMEOUT, "the slots to be at risk", || async {
+        let ran = run(&cluster, "node at-risk ledger n2").await;
+        ran.stdout
+            .contains(TORN)
+            .then_some(())
+            .ok_or_else(|| format!("{ran:?}"))
+    })
+    .await;
+    let replaced = run(
+        &cluster,
+        "node replace ledger n2 n5 --dead --lost 0-31 --stopped test --detach",
+    )
+    .await
+    .done();
+    assert!(replaced.stderr.contains(TORN), "{replaced:?}");
+    until_check(&cluster, "an operator accepted a loss", true).await;
+}
