@@ -11,10 +11,7 @@ use std::{
 
 use annulus_control_plane::raft::Timing;
 use annulus_proto::v1::{self, admin_client::AdminClient};
-use annulus_tests::{
-    cluster::{Cluster, STARTUP_TIMEOUT},
-    wait::until,
-};
+use annulus_tests::cluster::{Cluster, STARTUP_TIMEOUT};
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tokio::process::{Child, Command};
 use tonic::{Status, transport::Channel};
@@ -148,14 +145,7 @@ impl System {
         ];
         let (servers, endpoints) = etcd::start(dir, &timers, None);
         let channels: Vec<_> = endpoints.iter().map(|at| channel(at)).collect();
-        let leader = until(STARTUP_TIMEOUT, "an etcd leader", || async {
-            let leads = join_all(channels.iter().map(etcd::is_leader)).await;
-            let leader = leads.iter().position(|leads| matches!(leads, Ok(true)));
-            leader
-                .filter(|_| leads.iter().all(Result::is_ok))
-                .ok_or_else(|| format!("{leads:?}"))
-        })
-        .await;
+        let leader = etcd::leader(&channels).await;
         Self {
             servers: Servers::Etcd(servers),
             channels,

@@ -10,8 +10,10 @@ use std::{
 
 use annulus_security::TlsFiles;
 use annulus_tests::{
+    cluster::STARTUP_TIMEOUT,
     pki::{self, Pki},
     ports,
+    wait::until,
 };
 use bytes::Bytes;
 use http::uri::PathAndQuery;
@@ -28,11 +30,11 @@ const SERVERS: usize = 3;
 const KEY: Bytes = Bytes::from_static(b"ring");
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct Put {
+pub struct Put {
     #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
+    pub key: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
-    value: Bytes,
+    pub value: Bytes,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -159,7 +161,11 @@ fn tls_flags(pki: &Pki) -> Vec<String> {
     ["--", "--peer-"].map(flags).concat()
 }
 
-async fn unary<Q, A>(channel: &Channel, path: &'static str, request: Q) -> Result<A, tonic::Status>
+pub async fn unary<Q, A>(
+    channel: &Channel,
+    path: &'static str,
+    request: Q,
+) -> Result<A, tonic::Status>
 where
     Q: prost::Message + 'static,
     A: prost::Message + Default + 'static,
@@ -179,7 +185,19 @@ pub async fn put(channel: &Channel, value: Bytes) -> Result<(), tonic::Status> {
     unary(channel, "/etcdserverpb.KV/Put", Put { key: KEY, value }).await
 }
 
-pub async fn is_leader(channel: &Channel) -> Result<bool, tonic::Status> {
+/// Waits until all servers answer, and returns the leader's index.
+pub async fn leader(channels: &[Channel]) -> usize {
+    until(STARTUP_TIMEOUT, "an etcd leader", || async {
+        let leads = futures::future::join_all(channels.iter().map(is_leader)).await;
+        let leader = leads.iter().position(|leads| matches!(leads, Ok(true)));
+        leader
+            .filter(|_| leads.iter().all(Result::is_ok))
+            .ok_or_else(|| format!("{leads:?}"))
+    })
+    .await
+}
+
+async fn is_leader(channel: &Channel) -> Result<bool, tonic::Status> {
     let status: MemberStatus = unary(channel, "/etcdserverpb.Maintenance/Status", ()).await?;
     Ok(status
         .header

@@ -18,6 +18,7 @@ mod etcd;
 mod external;
 mod fleet;
 mod floor;
+mod ledger;
 mod lookup;
 mod moving;
 mod peers;
@@ -38,12 +39,12 @@ mod watch;
 use report::Report;
 
 const USAGE: &str =
-    "usage: annulus-bench ring|moving|watch|watch-tls|fleet|commit|hash|storage|cutover|external|shard|scale [--quick] [-o json|table] [FILTER...]
+    "usage: annulus-bench ring|moving|watch|watch-tls|fleet|commit|hash|storage|cutover|external|shard|scale|ledger [--quick] [-o json|table] [FILTER...]
   FILTER keeps the groups whose name contains it; of ring: lookup batch swap balance movement churn
   compile plan bytes tokens; of watch and watch-tls: '2 KB to 1000', '250 KB to 10000' and the like;
   of fleet: six 120 1000 pause (1000 needs `ulimit -n 4096`);
   of commit: latency throughput killed frozen; of cutover: hash single wide; of shard: layer move overload;
-  of scale: epoch growth rings;
+  of scale: epoch growth rings; of ledger: latency spread hot put get large failover;
   of storage: start double writes memory join growth resume scans lifecycle, sizes in MB, and the
   duration of a slow scan, such as 60s (scans needs strace)
   ANNULUS_BIN names the binary to measure; ANNULUS_BASELINE names one for fleet, storage and scale to compare with";
@@ -57,6 +58,10 @@ fn main() {
     if std::path::Path::new(&name).ends_with(moving::ANNULUS) {
         std::process::exit(moving::as_annulus());
     }
+    if std::path::Path::new(&name).ends_with(ledger::NODE) {
+        let code = annulus_ledger::node::run(std::time::Duration::from_hours(24));
+        std::process::exit(i32::from(code != std::process::ExitCode::SUCCESS));
+    }
     let on_processes: Option<Group> = match arguments.next().as_deref() {
         Some("ring") => None,
         Some("moving") => Some(moving::measure),
@@ -66,6 +71,7 @@ fn main() {
         Some("storage") => Some(storage::measure),
         Some("cutover") => Some(cutover::measure),
         Some("external") => Some(external::measure),
+        Some("ledger") => Some(ledger::measure),
         Some("scale") => Some(scale::measure),
         Some("shard") => Some(shard::measure),
         Some(shard::NODE) => return shard::serve(arguments),
