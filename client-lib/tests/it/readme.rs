@@ -11,11 +11,10 @@ fn rust_block(number: usize) -> Vec<&'static str> {
 }
 
 #[test]
-fn the_readme_service_is_the_counter_example() {
+fn the_readme_service_is_the_ledger_example() {
     let sources = [
-        include_str!("../../../examples/counter/src/node.rs"),
-        include_str!("../../../examples/counter/src/subscriber.rs"),
-        include_str!("../../../examples/counter/examples/demo.rs"),
+        include_str!("../../../examples/ledger/src/node.rs"),
+        include_str!("../../../examples/ledger/src/client.rs"),
     ]
     .concat();
     for line in rust_block(0) {
