@@ -41,7 +41,8 @@ impl RingChannel {
     /// `call` must make one request on the channel that it gets, which needs no [`RouteBy`], and return the response. The
     /// handler must name the slots that it has covered, as `annulus_shard::Shard::read_slots` does. This makes one call
     /// per node and 32,768 slots, all at once, and further ones for slots that have moved. The slots are read at
-    /// different times, so the result is no snapshot of the ring.
+    /// different times, so the result is no snapshot of the ring. A call whose node dies is repeated, so the handler must
+    /// not write.
     ///
     /// # Errors
     /// The first error of a call. `UNAVAILABLE` if the slots are renumbered meanwhile, and `FAILED_PRECONDITION` if
@@ -98,7 +99,7 @@ impl RingChannel {
     ) -> Result<Self, Status> {
         let key = self.router.client().slot_key(slots[0].0);
         let scope = Scope {
-            route: RouteBy::owner_of(key.map_err(unroutable)?),
+            route: RouteBy::owner_of(key.map_err(unroutable)?).repeatable(),
             headers: numbering.ask(slots).into_headers(),
             deadline,
         };
