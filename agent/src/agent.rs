@@ -79,6 +79,7 @@ impl Agent {
         config.validate()?;
         let identity = IdentityFile::open(&config.dir, &config.ring, &config.node_id)?;
         let marks = MarkFile::open(&config.dir)?;
+        marks.get().damage.log_accepted();
         let metrics = Arc::new(Metrics::default());
         let unknown = NodeView::unknown(config.ring.clone(), config.node_id.clone());
         let guard = EpochGuard::new(unknown, metrics.clone());

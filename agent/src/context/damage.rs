@@ -245,13 +245,13 @@ impl Shared {
         }
         let _findings = lock(&self.damage.findings);
         let mut marks = self.marks.get();
-        let added = slots.filter(|slot| marks.damage.accepted.insert((view.converted, *slot)));
-        let added: Vec<String> = added.map(|slot| slot.to_string()).collect();
-        if !added.is_empty() {
-            warn!(
-                slots = added.join(","),
-                "an operator accepted a loss, so tags may hold part of a transaction"
-            );
+        let before = marks.damage.accepted.len();
+        marks
+            .damage
+            .accepted
+            .extend(slots.map(|slot| (view.converted, slot)));
+        if marks.damage.accepted.len() > before {
+            marks.damage.log_accepted();
         }
     }
 

@@ -1,7 +1,5 @@
 //! Describes damaged records and an overdue scrub to the operator.
 
-use std::collections::BTreeSet;
-
 use annulus_ring::{Epoch, Slot};
 
 use crate::identity::integrity::{DAY_SECONDS, DamageRecord, ScrubProgress};
@@ -12,6 +10,8 @@ const REPORT_SECONDS: u64 = DAY_SECONDS;
 const OVERDUE_DAYS: u64 = 14;
 /// The most slots that a sentence names.
 const NAMED: usize = 8;
+/// The leader keeps 512 characters of a message, whose end must fit too.
+const MAX_LIST_BYTES: usize = 160;
 
 fn name(slots: &[Slot]) -> String {
     let named = Vec::from_iter(slots.iter().take(NAMED).map(ToString::to_string)).join(", ");
@@ -36,17 +36,20 @@ pub(super) fn loss(
     ring: &str,
     node: &str,
 ) -> Option<String> {
-    let describe = |lost: &BTreeSet<(Epoch, Slot)>| {
-        let slots: Vec<Slot> = lost.iter().map(|(_, slot)| *slot).collect();
-        match lost.first()?.0 == converted {
-            true => Some(name(&slots)),
-            false => Some(format!("{} (as numbered at the time)", name(&slots))),
-        }
-    };
-    let Some(slots) = describe(&record.lost) else {
-        if let Some(slots) = describe(&record.accepted) {
+    let Some((first, _)) = record.lost.first() else {
+        if let Some((numbering, _)) = record.accepted.first() {
+            let mut slots = record.accepted_slots();
+            if let Some(end) = slots
+                .get(..MAX_LIST_BYTES)
+                .and_then(|start| start.rfind(','))
+            {
+                slots.replace_range(end.., " and more (the node's log has all)");
+            }
+            if *numbering != converted {
+                slots += " (as numbered at the time)";
+            }
             return Some(format!(
-                "an operator accepted a loss in {slots}, whose tags may hold part of a transaction; \
+                "an operator accepted a loss in slots {slots}, whose tags may hold part of a transaction; \
                  restore them from a backup, then run `annulus node clear-damage {ring} {node}`"
             ));
         }
@@ -57,8 +60,13 @@ pub(super) fn loss(
             )
         });
     };
+    let slots = name(&Vec::from_iter(record.lost.iter().map(|(_, slot)| *slot)));
+    let numbering = match *first == converted {
+        true => "",
+        false => " (as numbered at the time)",
+    };
     Some(format!(
-        "damaged records of {slots} could not be repaired and may be lost; {}, \
+        "damaged records of {slots}{numbering} could not be repaired and may be lost; {}, \
          restore them from a backup, then run `annulus node clear-damage {ring} {node}`",
         advice(record)
     ))
@@ -114,6 +122,24 @@ pub(super) fn scrub(progress: &ScrubProgress, now: u64) -> Option<String> {
 mod tests {
     use super::*;
     use crate::identity::integrity::LatestDamage;
+
+    #[test]
+    fn an_accepted_loss_lists_its_slots_as_an_import_takes_them() {
+        let text = |slots: Vec<u32>| {
+            let accepted = slots
+                .into_iter()
+                .map(|slot| (Epoch(0), Slot(slot)))
+                .collect();
+            let record = DamageRecord {
+                accepted,
+                ..DamageRecord::default()
+            };
+            loss(&record, Epoch(0), "r", "n").unwrap()
+        };
+        assert!(text(vec![0, 1, 2, 4, 7, 8]).contains("slots 0-2,4,7-8, whose"));
+        let long = text((0..9_000).step_by(2).collect());
+        assert!(long.len() < 400 && long.contains("log has all"), "{long}");
+    }
 
     #[test]
     fn repaired_damage_is_reported_for_a_day_and_a_loss_without_limit() {

@@ -45,6 +45,31 @@ pub(crate) struct DamageRecord {
 }
 
 impl DamageRecord {
+    /// The slots of `accepted`, such as `3,5-7`.
+    pub fn accepted_slots(&self) -> String {
+        let slots: Vec<u32> = self.accepted.iter().map(|(_, slot)| slot.0).collect();
+        let runs = slots
+            .chunk_by(|slot, next| slot + 1 == *next)
+            .map(|run| match run {
+                [first, .., last] => format!("{first}-{last}"),
+                _ => run[0].to_string(),
+            });
+        runs.collect::<Vec<_>>().join(",")
+    }
+
+    /// Logs the whole list, for which a report may lack room.
+    pub fn log_accepted(&self) {
+        if !self.accepted.is_empty() {
+            let slots = self.accepted_slots();
+            tracing::warn!(
+                slots,
+                "an operator accepted a loss, so tags may hold part of a transaction"
+            );
+        }
+    }
+}
+
+impl DamageRecord {
     /// Whether an earlier release has left damaged replicas in use. Returns true only once.
     pub(crate) fn take_unstopped(&mut self) -> bool {
         !std::mem::replace(&mut self.stops_slots, true) && !self.unrepaired.slots.is_empty()

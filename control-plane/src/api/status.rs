@@ -232,6 +232,9 @@ pub(crate) enum ApiError {
     /// A new member of a cache ring has not reported whether its store already holds keys.
     #[error("{0}")]
     KeysUnknown(String),
+    /// A member cannot leave a ring with hash tags while it reports lost data.
+    #[error("{0}")]
+    LossReported(String),
     /// The ring is in recovery, because the servers' layout may be outdated.
     #[error("ring {ring} is in recovery ({reason}); run `annulus ring recover {ring}`")]
     Recovering { ring: RingName, reason: String },
@@ -329,6 +332,7 @@ impl ApiError {
             | Self::EmptiesServers { .. }
             | Self::ForeignKeys(_)
             | Self::KeysUnknown(_)
+            | Self::LossReported(_)
             | Self::ReplicasRunning { .. }
             | Self::WrongCluster { .. }
             | Self::AgentTooOld { .. } => Code::FailedPrecondition,
@@ -400,6 +404,7 @@ impl ApiError {
             Self::EmptiesServers { .. } => "EmptiesServers",
             Self::ForeignKeys(_) => "ForeignKeys",
             Self::KeysUnknown(_) => "KeysUnknown",
+            Self::LossReported(_) => "LossReported",
             Self::ReplicasRunning { .. } => "ReplicasRunning",
             Self::Servers(error) => error.name(),
             Self::Recovering { .. } => "Recovering",

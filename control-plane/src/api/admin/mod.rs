@@ -22,6 +22,7 @@ mod plan;
 mod reconnect;
 mod recovery;
 mod repartition;
+mod reported_loss;
 mod request_ids;
 mod ring;
 mod risk;

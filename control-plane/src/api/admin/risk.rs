@@ -86,6 +86,7 @@ pub(super) async fn check(
     name: &RingName,
     command: &RingCommand,
 ) -> Result<(), ApiError> {
+    super::reported_loss::check(admin, call, request_id, name, command).await?;
     let may_remove = match command {
         RingCommand::Rebuild { node, .. } => {
             return check_rebuild(admin, call, request_id, name, command, node).await;
