@@ -70,7 +70,9 @@ impl Node {
     /// Reads the program's command line. After `--help` or an error, it prints that and exits.
     #[must_use]
     pub fn from_args() -> Self {
-        let command = Self::augment_args(Command::new("node")).about("Run a data node");
+        let command = Self::augment_args(Command::new("annulus-node"))
+            .about("Run a data node")
+            .version(env!("CARGO_PKG_VERSION"));
         let node = command
             .try_get_matches()
             .and_then(|matches| Self::from_arg_matches(&matches));

@@ -101,7 +101,7 @@ pub fn lookup(path: &str) -> Option<Policy> {
             "Pull" | "Tail" | "Digest" | "FencedTail" | "Sift" | "Leaves" | "Compare" | "Shadow"
             | "Identify" | "ReadBatch" | "Stage" | "Collect" | "Witness" | "FetchView",
         )
-        | ("annulus.kv.v1.Replica", "Replicate" | "ConfirmReign" | "HowFar") => {
+        | ("annulus.kv.v1.Replica", "Replicate" | "ConfirmReign" | "HowFar" | "ListServices") => {
             unbuffered(&[Node], Scope::NodeRing)
         }
         ("annulus.shard.v1.Shard", "Step" | "Inspect" | "Measure" | "Probe") => {

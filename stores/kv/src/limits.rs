@@ -175,7 +175,11 @@ pub fn check_batch<'a>(
     Ok(())
 }
 
-pub(crate) fn check_tag(tag: &[u8]) -> Result<(), LimitError> {
+/// Checks the name of a tag.
+///
+/// # Errors
+/// [`LimitError::InvalidTag`].
+pub fn check_tag(tag: &[u8]) -> Result<(), LimitError> {
     let (found, has_brace) = (tag.len(), tag.contains(&b'}'));
     match (1..=MAX_TAG_BYTES).contains(&found) && !has_brace {
         true => Ok(()),

@@ -170,7 +170,7 @@ struct Shared {
     stats: StoreStats,
     commit_seconds: Histogram,
     /// What the node shows as its problem.
-    warning: Mutex<Option<String>>,
+    notices: Mutex<std::sync::Weak<crate::tags::Notices>>,
     /// For tests: a delay before repaired records are stored.
     repairs_late: OnceLock<Duration>,
 }
@@ -355,7 +355,7 @@ impl Store {
             fault: watch::Sender::new(None),
             stats: StoreStats::default(),
             commit_seconds: Histogram::new(exponential_buckets(0.000_25, 2.0, 16)),
-            warning: Mutex::default(),
+            notices: Mutex::default(),
             repairs_late: OnceLock::new(),
         });
         let writer = start(Committer::new(catalog, shared.clone()))?;
@@ -414,9 +414,9 @@ impl Store {
         (disk.map(|disk| disk.claim(count, payload, delete))).transpose()
     }
 
-    /// Sets or clears a problem that `annulus check` shows for this node.
-    pub(crate) fn set_warning(&self, warning: Option<String>) {
-        *lock(&self.shared().warning) = warning;
+    /// Makes `notices` part of the store's health, which the agent reports.
+    pub(crate) fn show_notices(&self, notices: &Arc<crate::tags::Notices>) {
+        *lock(&self.shared().notices) = Arc::downgrade(notices);
     }
 
     /// For tests: makes the disk count as full, or as it is measured.

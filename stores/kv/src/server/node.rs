@@ -24,7 +24,7 @@ use crate::{
     read_lock,
     server::{backpressure, full_peers::FullPeers, lane::Lanes, peers::PeerQueues},
     store::Store,
-    tags::Transactions,
+    tags::{Notices, Transactions},
     write_lock,
 };
 
@@ -82,6 +82,7 @@ pub(crate) struct Node {
     /// Limits the number of batched writes in progress; see [`backpressure`].
     pub batch_window: Semaphore,
     pub health: Health,
+    pub notices: Arc<Notices>,
     peers: RwLock<HashMap<NodeId, Arc<PeerQueues>>>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -92,7 +93,10 @@ impl Node {
     /// Starts the node's tasks on the current tokio runtime.
     pub fn start(guard: EpochGuard, store: Store, settings: Settings) -> Arc<Self> {
         let stop = CancellationToken::new();
+        let notices = Arc::new(Notices::new(guard.clone()));
+        store.show_notices(&notices);
         let node = Arc::new(Self {
+            notices,
             guard,
             store,
             channels: Channels::new(settings.dial.clone()),

@@ -214,6 +214,15 @@ pub(crate) struct ReplicaService(pub Arc<Node>);
 
 #[tonic::async_trait]
 impl Replica for ReplicaService {
+    async fn list_services(
+        &self,
+        _: Request<pb::ListServicesRequest>,
+    ) -> Result<Response<pb::ListServicesResponse>, Status> {
+        let names = self.0.notices.services().into_iter();
+        let services = names.map(str::to_owned).collect();
+        Ok(Response::new(pb::ListServicesResponse { services }))
+    }
+
     async fn replicate(
         &self,
         request: Request<pb::ReplicateRequest>,

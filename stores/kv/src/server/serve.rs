@@ -33,7 +33,7 @@ use crate::{
 
 /// The agent's folder in the data directory.
 const AGENT_DIR: &str = "agent";
-/// How often a node with services checks that it can run transactions.
+/// How often a node with services checks the kind of its ring.
 const SUPPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 type Setup = Box<dyn FnOnce(&mut crate::Services) + Send>;
@@ -198,7 +198,7 @@ impl Server {
             |registry| services.layer.register(registry),
             move || measured.measure(),
         );
-        self.node.spawn(report_unsupported(self.node.clone()));
+        services.report();
         Ok(services.served)
     }
 
@@ -363,17 +363,6 @@ fn ring_kind(node: &Node) -> Option<Result<(), String>> {
         Err(Cause::Invalid { name, message }) if name == WRONG_KIND => Some(Err(message)),
         Ok(()) | Err(Cause::Invalid { .. }) => Some(Ok(())),
         Err(_) => None,
-    }
-}
-
-/// Shows in `annulus check` why a node's services cannot run transactions.
-async fn report_unsupported(node: Arc<Node>) {
-    loop {
-        node.store.set_warning(match check_supported(&node.guard) {
-            Err(Cause::Invalid { message, .. }) => Some(format!("its services fail: {message}")),
-            _ => None,
-        });
-        tokio::time::sleep(SUPPORT_INTERVAL).await;
     }
 }
 

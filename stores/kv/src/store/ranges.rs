@@ -258,8 +258,9 @@ impl RangeStore for Store {
     }
 
     fn health(&self) -> annulus_agent::Health {
-        let warning = lock(&self.shared().warning).clone();
-        warning
+        let notices = lock(&self.shared().notices).upgrade();
+        notices
+            .and_then(|notices| notices.text())
             .map(annulus_agent::Health::Warning)
             .unwrap_or_default()
     }

@@ -156,11 +156,17 @@ impl Node {
                 ..meta.caller()
             },
         );
+        let is_last = part.is_last;
         let work = move |txn: &mut Txn| import_part(txn, id, part, &from);
         let next = self
             .write_tag((self.place_of_tag(&tag)?, &tag), caller, work)
             .await?;
-        next.map_err(|status| self.internal(&status))
+        let next = next.map_err(|status| self.internal(&status))?;
+        match is_last && next.is_none() {
+            true => self.notices.note_whole(&tag),
+            false => self.notices.note_partial(&tag, true),
+        }
+        Ok(next)
     }
 }
 

@@ -8,6 +8,7 @@ mod commit;
 mod head;
 mod listing;
 mod locks;
+mod notices;
 mod rpc;
 mod run;
 mod services;
@@ -24,11 +25,14 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tonic::Status;
 
-pub(crate) use self::run::{Caller, PARTLY_IMPORTED, Transactions, WRONG_KIND, check_supported};
 pub use self::{
     listing::OwnedTags,
     services::Services,
     txn::{Entry, Txn},
+};
+pub(crate) use self::{
+    notices::Notices,
+    run::{Caller, PARTLY_IMPORTED, Transactions, WRONG_KIND, check_supported},
 };
 use crate::{
     refused::{Cause, Refused},

@@ -340,10 +340,13 @@ impl Node {
         room: Room,
         work: impl FnOnce(&mut Txn) -> Result<T, Status> + Send + 'static,
     ) -> Result<Ran<T>, Refused> {
-        let (tag, imports) = (tag.clone(), caller.imports);
+        let (tag, imports, notices) = (tag.clone(), caller.imports, self.notices.clone());
         let run = move |records: Records| {
             let seen = known.map_or_else(|| stored_head(&records, &tag), Ok)?;
-            if seen.0.import.is_some() && !imports {
+            if seen.0.import.is_none() {
+                notices.note_whole(&tag);
+            } else if !imports {
+                notices.note_partial(&tag, false);
                 return Err(Cause::invalid(
                     PARTLY_IMPORTED,
                     format!(

@@ -4,7 +4,7 @@ use std::{convert::Infallible, fmt, panic::AssertUnwindSafe, sync::Arc, time::Du
 
 use annulus_agent::guard::{EpochGuard, NodeView};
 use annulus_client::{
-    BoxError, Client,
+    Addressee, BoxError, Client,
     grpc::{ForwardLayer, Ownership, SlotRecord, node::AtMostOnce},
 };
 use bytes::Bytes;
@@ -21,11 +21,23 @@ use tonic::{
 };
 
 use super::Tags;
-use crate::server::{node::Node, service::is_sealed};
+use crate::{
+    pb::{self, replica_client::ReplicaClient},
+    server::{
+        node::Node,
+        service::{DEFAULT_TIMEOUT, is_sealed},
+    },
+};
+
+/// How often a node asks whether the next member runs its services too.
+const PEER_INTERVAL: Duration = Duration::from_secs(5);
+/// A handover can fail one run of a job, so only this many failures in a row are reported.
+const REPORTED_FAILURES: u32 = 2;
 
 /// The services and jobs that a node runs besides its own. Every member of a ring must run the same services.
 pub struct Services {
     tags: Tags,
+    jobs: usize,
     pub(crate) layer: ForwardLayer,
     pub(crate) served: annulus_agent::Services,
 }
@@ -43,9 +55,22 @@ impl Services {
         let name = guard.view().node.clone();
         Self {
             tags: Tags::new(node.clone()),
+            jobs: 0,
             layer: ForwardLayer::new(client, name, Arc::new(Slots { guard, changes })),
             served,
         }
+    }
+
+    /// Starts to report what keeps the services from working. Call it after the last [`Self::add`].
+    pub(crate) fn report(&self) {
+        let node = self.tags.node.clone();
+        node.notices.set_services(self.served.allowed.clone());
+        self.tags.node.spawn(async move {
+            loop {
+                tokio::time::sleep(PEER_INTERVAL).await;
+                node.notices.set_lacking_peer(lacking_peer(&node).await);
+            }
+        });
     }
 
     /// The handle through which handlers run transactions.
@@ -82,23 +107,61 @@ impl Services {
         self.served.descriptors.push(descriptors);
     }
 
-    /// Runs `job` after each `pause` until the node stops, and logs its error or panic. The job must be safe to repeat,
-    /// and to end at any `await`.
+    /// Runs `job` after each `pause` until the node stops, and logs its error or panic. `annulus check` reports a job whose
+    /// last two runs have failed. The job must be safe to repeat, and to end at any `await`.
     pub fn every<F>(&mut self, pause: Duration, job: impl Fn(Tags) -> F + Send + 'static)
     where
         F: Future<Output = Result<(), Status>> + Send,
     {
-        let tags = self.tags.background();
+        self.jobs += 1;
+        let (tags, number) = (self.tags.background(), self.jobs);
         self.tags.node.spawn(async move {
+            let mut failures: u32 = 0;
             loop {
                 tokio::time::sleep(pause).await;
-                // The panic hook has logged a panic.
-                if let Ok(Err(status)) = AssertUnwindSafe(job(tags.clone())).catch_unwind().await {
-                    tracing::warn!(code = ?status.code(), error = status.message(), "a job failed, and runs again later");
-                }
+                let failure = match AssertUnwindSafe(job(tags.clone())).catch_unwind().await {
+                    Ok(Ok(())) => None,
+                    Ok(Err(status)) => {
+                        tracing::warn!(job = number, code = ?status.code(), error = status.message(), "a job failed, and runs again later");
+                        Some(format!("{:?}", status.code()))
+                    }
+                    // The panic hook has logged it.
+                    Err(_) => Some("a panic".to_owned()),
+                };
+                failures = failure.as_ref().map_or(0, |_| failures.saturating_add(1));
+                let reported = failure.filter(|_| failures >= REPORTED_FAILURES);
+                tags.node.notices.set_job(number, reported);
             }
         });
     }
+}
+
+/// Asks the first member after this one that answers. Together, the members that have a service thus find one that lacks it.
+async fn lacking_peer(node: &Node) -> Option<String> {
+    let view = node.guard.view();
+    let members = &view.lookup.as_ref()?.snapshot().members;
+    let own = members
+        .iter()
+        .position(|member| member.node_id == view.node)?;
+    for member in members[own + 1..].iter().chain(&members[..own]) {
+        let addressee = Addressee::peer(&view, Some(&member.node_id));
+        let mut client =
+            ReplicaClient::new(node.channels.addressed(&member.endpoint, addressee).ok()?);
+        let call = tokio::time::timeout(
+            DEFAULT_TIMEOUT,
+            client.list_services(pb::ListServicesRequest {}),
+        );
+        if let Ok(Ok(response)) = call.await {
+            let theirs = response.into_inner().services;
+            let mut ours = node.notices.services().into_iter();
+            let missing = ours.find(|name| !theirs.iter().any(|other| other == name))?;
+            let peer = &member.node_id;
+            return Some(format!(
+                "{peer} does not run the service {missing}, so calls for its slots fail; run the same program on every member"
+            ));
+        }
+    }
+    None
 }
 
 impl fmt::Debug for Services {

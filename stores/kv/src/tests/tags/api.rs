@@ -289,3 +289,33 @@ async fn a_node_lists_each_of_its_tags_once_and_in_the_same_order_on_every_repli
     }
     assert_eq!(orders[0], orders[1]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_is_reported_from_its_second_failure_until_it_succeeds() {
+    let rig = Rig::start().await;
+    let (node, client) = (&rig.cluster.node(0).node, rig.cluster.client().await);
+    let mut services = crate::Services::new(node, client.ring().clone(), Default::default());
+    let (runs, mut begun) = tokio::sync::mpsc::unbounded_channel();
+    services.every(Default::default(), move |_| {
+        let (end, ended) = tokio::sync::oneshot::channel();
+        runs.send(end).unwrap();
+        async { ended.await.expect("the test makes the job panic") }
+    });
+    let failure = || Some(Err(tonic::Status::not_found("secret")));
+    let mut run = begun.recv().await.unwrap();
+    for (result, how) in [
+        (failure(), None),
+        (failure(), Some("NotFound")),
+        (None, Some("a panic")),
+        (Some(Ok(())), None),
+    ] {
+        match result {
+            Some(result) => run.send(result).unwrap(),
+            None => drop(run),
+        }
+        run = begun.recv().await.unwrap();
+        let text =
+            how.map(|how| format!("its background job 1 keeps failing with {how}; see its log"));
+        assert_eq!(node.notices.text(), text);
+    }
+}

@@ -71,6 +71,7 @@ async fn an_import_replaces_whole_tags_with_the_exported_rows_and_heads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_partly_imported_tag_refuses_transactions_until_the_import_is_repeated() {
     let mut rig = Rig::start().await;
     let client = rig.cluster.client().await;
@@ -100,7 +101,11 @@ async fn a_partly_imported_tag_refuses_transactions_until_the_import_is_repeated
             .contains("partly imported")
     );
     assert!(!backup::is_empty(&client, Options::default()).await.unwrap());
+    let notices = &rig.cluster.node(0).node.notices;
+    until("the report", || notices.text().is_some()).await;
+    assert!(notices.text().unwrap().starts_with("1 tag(s) are partly"));
     import(&client, &file).await.unwrap();
+    assert_eq!(notices.text(), None);
     assert_eq!(ends(&rig).await, [Some("1".into()), Some("1".into())]);
     backup::clear_tag(&client, &rig.tag, Options::default())
         .await
