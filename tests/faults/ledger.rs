@@ -142,7 +142,7 @@ async fn transfers_are_exact_through_an_abort_a_join_a_drain_a_split_a_rebuild_a
     rig.until_status("n5", |node| node["state"] == "active")
         .await;
     hold_fault_for(Duration::from_secs(1)).await;
-    rig.run("change abort ledger").await;
+    rig.run(&format!("change abort ledger {join}")).await;
     rig.cluster.change_is(RING, join, "aborted").await;
     rig.run("ring set ledger --soak 200ms").await;
     rig.cluster.registered(RING, &["n5"]).await;

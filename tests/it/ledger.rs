@@ -182,3 +182,22 @@ async fn a_node_refuses_an_unsuitable_ring_and_serves_once_the_upgrade_is_finali
     assert_eq!(ledger.statement("t", 0).await.unwrap().entries.len(), 1);
     cluster.assert_no_panics();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts a cluster"]
+async fn check_names_a_member_that_lacks_the_service() {
+    let mut cluster = Cluster::start_with(BINARY, Setup::secure()).await;
+    let mut plain = cluster.plan(&NodePlan {
+        ring: RING,
+        name: "n3",
+        zone: "z3",
+        ..NodePlan::default()
+    });
+    create_ring(&mut cluster).await;
+    plain.process.start();
+    cluster.nodes.insert("n3".to_owned(), plain);
+    cluster.add_nodes(RING, &NODES[..2]).await;
+    cluster.registered(RING, &["n3"]).await;
+    let _ = run(&cluster, "ring bootstrap ledger n1 n2 n3").await.done();
+    until_check(&cluster, "n3 does not run the service ledger.Ledger", true).await;
+}

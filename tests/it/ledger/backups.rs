@@ -48,13 +48,16 @@ async fn an_accepted_loss_is_reported_and_only_the_chosen_tags_are_restored() {
     let _ = run(&cluster, &format!("{import} --overwrite --tag b --tag new"))
         .await
         .ended_with(1, &["--delete-missing"]);
-    assert_eq!(ledger.total().await.unwrap(), 1 + 1 + 11 + 10);
+    assert_eq!(ledger.total().await.unwrap(), 1 + 11 + 11 + 10);
+    let _ = run(&cluster, &format!("{import} --overwrite --tag a}}b"))
+        .await
+        .ended_with(2, &["--tag"]);
     let _ = run(
         &cluster,
-        &format!("{import} --overwrite --tag new --delete-missing"),
+        &format!("{import} --overwrite --tag b --tag new --tag typo --delete-missing"),
     )
     .await
-    .done();
+    .ended_with(0, &["neither the file nor the ring has tag \"typo\""]);
     assert_eq!(ledger.total().await.unwrap(), 1 + 1 + 11);
 
     let _ = run(
@@ -82,5 +85,11 @@ async fn an_accepted_loss_is_reported_and_only_the_chosen_tags_are_restored() {
     .await
     .done();
     assert!(replaced.stderr.contains(TORN), "{replaced:?}");
-    until_check(&cluster, "an operator accepted a loss", true).await;
+    until_check(&cluster, "an operator accepted a loss in slots 0-31,", true).await;
+
+    cluster.add_nodes(RING, &[("n6", "z1")]).await;
+    let replace = "node replace ledger n1 n6 --detach";
+    let _ = run(&cluster, replace)
+        .await
+        .refused(&["LossReported", "clear-damage ledger n1"]);
 }

@@ -13,6 +13,7 @@ use std::{
 use annulus_kv::{
     KvClient, TxnRequest,
     backup::{self, BackupError, Item, Options, Summary, Totals},
+    limits,
 };
 use annulus_ring::{Lookup, RingName};
 use clap::Args;
@@ -210,6 +211,7 @@ async fn check(file: &Path, input: impl AsyncRead + Unpin) -> Result<Summary> {
 
 pub async fn import(global: &Global, args: &ImportArgs) -> Result {
     reject_csv(global)?;
+    let tags = named_tags(args)?;
     let mut verified = None;
     let mut input: Box<dyn AsyncRead + Unpin + Send> = if is_stream(&args.file) {
         Box::new(stdin()?)
@@ -224,7 +226,10 @@ pub async fn import(global: &Global, args: &ImportArgs) -> Result {
         Box::new(file)
     };
     let kv = client_for(global, &args.ring).await?;
-    let mut selection = Selection::new(&kv, args)?;
+    let mut selection = Selection::new(&kv, args, tags)?;
+    if verified.is_some() && !args.tag.is_empty() && !args.delete_missing {
+        require_tags(&kv, args, selection.tags.clone()).await?;
+    }
     if verified.is_some_and(|summary| summary.totals.tags > 0) && args.tag.is_empty() {
         require_transactions(&kv).await?;
     }
@@ -244,17 +249,19 @@ pub async fn import(global: &Global, args: &ImportArgs) -> Result {
         },
     );
     let imported = imported.await;
-    let summary = imported.map_err(|error| import_failure(&args.file, error, written))?;
+    let mut summary = imported.map_err(|error| import_failure(&args.file, error, written))?;
     for tag in selection.missing {
         if !args.delete_missing {
-            return Err(Failure::failed(
-                format!(
-                    "the file has no tag {}; {} other tag(s) were imported",
-                    key::show(&tag),
-                    written.tags
-                ),
-                "correct the tag; to delete its keys, add --delete-missing",
-            ));
+            return Err(missing_tag(&tag, written.tags));
+        }
+        // A partly imported tag refuses this.
+        let first = kv.txn(TxnRequest::new(&tag).list("", "", 1)).await;
+        if first.is_ok_and(|first| first.lists.iter().all(Vec::is_empty)) {
+            eprintln!(
+                "warning: neither the file nor the ring has tag {}",
+                key::show(&tag)
+            );
+            continue;
         }
         let cleared = backup::clear_tag(&kv, &tag, options).await;
         cleared.map_err(|error| import_failure(&args.file, error, written))?;
@@ -263,12 +270,45 @@ pub async fn import(global: &Global, args: &ImportArgs) -> Result {
             key::show(&tag)
         );
     }
-    render::print(global.output, &Report::of(&summary))?;
-    match args.slots.is_some() || !args.tag.is_empty() {
-        true => eprintln!("imported {} into ring {}", amount(written), args.ring),
-        false => eprintln!("imported into ring {}", args.ring),
+    if args.slots.is_some() || !args.tag.is_empty() {
+        summary.totals = written;
     }
+    render::print(global.output, &Report::of(&summary))?;
+    eprintln!("imported into ring {}", args.ring);
     Ok(())
+}
+
+fn named_tags(args: &ImportArgs) -> Result<BTreeSet<Vec<u8>>> {
+    let tags = args.tag.iter().map(|tag| {
+        let tag = key::from_argument(tag, false)?;
+        limits::check_tag(&tag).map_err(|error| Failure::usage(error, "correct --tag"))?;
+        Ok(tag)
+    });
+    tags.collect()
+}
+
+/// Fails before the first write if the file lacks one of `tags`.
+async fn require_tags(kv: &KvClient, args: &ImportArgs, mut tags: BTreeSet<Vec<u8>>) -> Result {
+    let select_nothing = |item: Item<'_>| {
+        if let Item::Tag(tag) = item {
+            tags.remove(tag);
+        }
+        false
+    };
+    let (file, options) = (open(&args.file).await?, args.transfer.options());
+    let read = backup::import_selected(kv, file, options, select_nothing, |_| {}).await;
+    read.map_err(|error| file_failure(&args.file, &error))?;
+    tags.first().map_or(Ok(()), |tag| Err(missing_tag(tag, 0)))
+}
+
+fn missing_tag(tag: &[u8], imported: u64) -> Failure {
+    Failure::failed(
+        format!(
+            "the file has no tag {}; {imported} other tag(s) were imported",
+            key::show(tag)
+        ),
+        "correct the tag; to delete its keys, add --delete-missing",
+    )
 }
 
 /// What `--slots` and `--tag` choose.
@@ -281,9 +321,7 @@ struct Selection {
 }
 
 impl Selection {
-    fn new(kv: &KvClient, args: &ImportArgs) -> Result<Self> {
-        let tags = args.tag.iter().map(|tag| key::from_argument(tag, false));
-        let tags: BTreeSet<Vec<u8>> = tags.collect::<Result<_>>()?;
+    fn new(kv: &KvClient, args: &ImportArgs, tags: BTreeSet<Vec<u8>>) -> Result<Self> {
         let mut slots = None;
         if let Some(spans) = &args.slots {
             let ring = kv
@@ -437,12 +475,12 @@ fn import_failure(file: &Path, error: BackupError, written: Totals) -> Failure {
             "{cause}; at least {} keys were imported",
             grouped(written.keys)
         ),
-        "imported keys remain; fix the cause, and repeat the import with --overwrite",
+        "imported keys remain, and a partly imported tag refuses transactions; fix the cause, and repeat the import with --overwrite",
     )
 }
 
 fn amount(totals: Totals) -> String {
-    let tags = (totals.tags > 0).then(|| format!("{} tags, ", grouped(totals.tags)));
+    let tags = (totals.tags > 0).then(|| format!("{} tag(s), ", grouped(totals.tags)));
     format!(
         "{}{} keys, {}",
         tags.unwrap_or_default(),

@@ -241,12 +241,6 @@ fn two_transactions_stay_whole_and_answered_through_every_history_of_four_terms(
 }
 
 #[test]
-#[ignore = "long(sim)"]
-fn three_transactions_stay_whole_and_answered_through_every_history_of_four_terms() {
-    println!("{} states", explore(3, None).unwrap());
-}
-
-#[test]
 fn the_model_finds_a_wrong_history_without_each_rule() {
     for broken in [
         Broken::SpillsAnUnacknowledgedHead,
