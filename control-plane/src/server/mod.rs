@@ -401,7 +401,8 @@ async fn serve(context: Arc<Context>, health: Health, transport: Transport) {
         };
     }
     let admin = bounded!(AdminServer::new(Admin {
-        context: Arc::clone(&context)
+        context: Arc::clone(&context),
+        decoded: Arc::default(),
     }));
     let mover = bounded!(MoverServer::new(Mover::new(Arc::clone(&context))));
     let check_cluster = {

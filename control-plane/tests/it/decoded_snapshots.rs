@@ -125,6 +125,7 @@ async fn the_pages_of_a_decoded_snapshot_match_its_verified_bytes() {
     while let Some(first) = next {
         let page = get(&cluster, page(first, 100)).await.unwrap();
         assert!(page.slots.len() <= 100);
+        assert_eq!(page.members[0].tokens.is_empty(), first > 0);
         slots.extend(page.slots);
         next = page.next_slot;
     }

@@ -8,6 +8,7 @@ mod backup;
 mod balance;
 mod change;
 mod cluster;
+mod decoded_epochs;
 mod decoded_snapshot;
 mod earlier;
 mod explain;
@@ -63,6 +64,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct Admin {
     pub(crate) context: Arc<Context>,
+    pub(crate) decoded: Arc<decoded_epochs::DecodedEpochs>,
 }
 
 /// The result of decoding a request into a ring command.
