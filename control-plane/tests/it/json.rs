@@ -1,6 +1,6 @@
 //! JSON calls over HTTP.
 
-use std::num::NonZeroU32;
+use std::{io::Read as _, num::NonZeroU32};
 
 use annulus_control_plane::{Config, Server};
 use annulus_proto::v1::{self, admin_client::AdminClient};
@@ -308,7 +308,7 @@ async fn http1_reaches_only_json_posts_to_unary_calls() {
                 json,
             ),
         ),
-        (501, post(CREATE, &["content-encoding: gzip"], json)),
+        (501, post(CREATE, &["content-encoding: br"], json)),
         (501, post(CREATE, &["connect-protocol-version: 2"], json)),
         (404, post(&format!("{CREATE}?rf=1"), &[], json)),
     ];
@@ -541,6 +541,34 @@ async fn json_calls_share_their_identitys_limits_with_grpc() {
         .await
         .unwrap_err();
     assert!(refused.message().contains("bytes in flight"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gzipped_request_is_limited_by_its_decompressed_size() {
+    let (servers, _dir) = cluster(1, |config| {
+        config.limits.request_bytes = NonZeroU32::new(1_000).unwrap();
+    })
+    .await;
+    let gzip = |length: usize| {
+        let (json, mut body) = (format!("{:length$}", "{}"), Vec::new());
+        let mut encoder = flate2::read::GzEncoder::new(json.as_bytes(), Default::default());
+        encoder.read_to_end(&mut body).unwrap();
+        body
+    };
+    for (body, status) in [
+        (gzip(1_000), 200),
+        (gzip(1_001), 429),
+        ([gzip(1_000), gzip(2)].concat(), 429),
+        (gzip(2)[..15].to_vec(), 400),
+        (b"{}".to_vec(), 400),
+    ] {
+        let request = post(
+            "/annulus.v1.Admin/ListRings",
+            &["content-encoding: gzip"],
+            &body,
+        );
+        assert_eq!(send(&servers[0], &request).await.status, status, "{body:?}");
+    }
 }
 
 /// One server with the external ring `r`, whose members are `a` and `b`.

@@ -1,13 +1,14 @@
 //! The methods that take JSON, and the translation of their messages, both from the protobuf descriptors.
 
-use std::{collections::HashMap, fmt::Display, sync::LazyLock};
+use std::{collections::HashMap, fmt::Display, io::Read as _, sync::LazyLock};
 
 use annulus_proto::{grpc, v1};
 use bytes::Bytes;
+use flate2::read::MultiGzDecoder;
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 use tokio::sync::Semaphore;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{error::bad_field, parse::parse, reply::Encoded};
 use crate::{api::status::ApiError, raft};
@@ -47,12 +48,19 @@ pub(super) fn find(path: &str) -> Option<MethodDescriptor> {
     BY_PATH.get(path).cloned()
 }
 
-/// Translates a request to a gRPC message with its prefix.
+/// Translates a request to a gRPC message with its prefix. A body with a `gzip_limit` is compressed, and may expand to
+/// that many bytes.
 pub(super) async fn from_json(
     descriptor: MessageDescriptor,
-    json: Vec<u8>,
+    body: Vec<u8>,
+    gzip_limit: Option<u32>,
 ) -> Result<Bytes, Status> {
-    translate(json.len(), move || {
+    let bytes = gzip_limit.map_or(body.len(), |limit| limit as usize);
+    translate(bytes, move || {
+        let json = match gzip_limit {
+            Some(limit) => decompress(&body, limit)?,
+            None => body,
+        };
         let message = parse(&descriptor, &json)
             .map_err(|problem| bad_field(&problem))?
             .encode_to_vec();
@@ -60,6 +68,24 @@ pub(super) async fn from_json(
         Ok([&[0][..], &length.to_be_bytes(), &message].concat().into())
     })
     .await
+}
+
+fn decompress(body: &[u8], limit: u32) -> Result<Vec<u8>, Status> {
+    let mut json: Vec<u8> = Vec::new();
+    MultiGzDecoder::new(body)
+        .take(u64::from(limit) + 1)
+        .read_to_end(&mut json)
+        .map_err(|error| bad_field(&format!("the request is not valid gzip: {error}")))?;
+    if json.len() > limit as usize {
+        let message = format!("the decompressed request exceeds the limit of {limit} bytes");
+        return Err(grpc::error(
+            Code::ResourceExhausted,
+            "RequestTooLarge",
+            &message,
+            HashMap::new(),
+        ));
+    }
+    Ok(json)
 }
 
 /// Translates a gRPC response with its prefix.

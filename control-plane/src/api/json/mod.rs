@@ -33,6 +33,7 @@ use self::{body::SharedBody, browsers::Guard, error::Error};
 use crate::context::Context;
 
 const JSON: &str = "application/json";
+const GZIP: &str = "gzip";
 const TIMEOUT_HEADER: &str = "connect-timeout-ms";
 const VERSION_HEADER: &str = "connect-protocol-version";
 /// The longest timeout that `grpc-timeout` can express in milliseconds, about 28 hours.
@@ -108,6 +109,9 @@ impl Translator {
         let (mut head, body) = request.into_parts();
         head.version = Version::HTTP_2;
         let headers = &mut head.headers;
+        let encoding = headers.remove(CONTENT_ENCODING);
+        let is_gzip =
+            encoding.is_some_and(|name| name.as_bytes().eq_ignore_ascii_case(GZIP.as_bytes()));
         for name in [CONTENT_LENGTH.as_str(), "grpc-timeout", "grpc-encoding"] {
             headers.remove(name);
         }
@@ -123,7 +127,8 @@ impl Translator {
         let (upload, limits, input) = (Upload::default(), self.limits, method.input());
         head.extensions.insert(upload.clone());
         let message = async move {
-            let translate = |json| methods::from_json(input, json);
+            let translate =
+                |body| methods::from_json(input, body, is_gzip.then_some(limits.request_bytes));
             let mut body = body.lock().await;
             upload.receive(&mut body, &limits, translate).await
         };
@@ -175,10 +180,15 @@ fn method_of(request: &Request<SharedBody>) -> Result<MethodDescriptor, Error> {
         ));
     }
     for (name, expected) in [
-        (CONTENT_ENCODING.as_str(), "identity"),
-        (VERSION_HEADER, "1"),
+        (CONTENT_ENCODING.as_str(), &["identity", GZIP][..]),
+        (VERSION_HEADER, &["1"]),
     ] {
-        if let Some(found) = text(headers, name).filter(|&found| found != expected) {
+        if let Some(found) = text(headers, name)
+            && !expected
+                .iter()
+                .any(|value| value.eq_ignore_ascii_case(found))
+        {
+            let expected = expected.join(" or ");
             let message = format!("{name}: found {found:?}, expected {expected}");
             return Err(Error::unsupported(StatusCode::NOT_IMPLEMENTED, &message));
         }
