@@ -49,7 +49,7 @@ async fn run(cluster: &mut Cluster, server: &str, setup: &str, script: &str) -> 
     (shell.wait().await.expect("bash ends").success(), output)
 }
 
-fn blocks() -> [&'static str; 6] {
+fn blocks() -> [&'static str; 7] {
     let blocks = PAGE
         .split("```")
         .filter_map(|block| block.strip_prefix("sh\n"));
@@ -62,7 +62,7 @@ fn blocks() -> [&'static str; 6] {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl and jq"]
 async fn curl_and_jq_join_drain_restart_and_follow_a_ring() {
-    let [first, setup, change, restart, read, follow] = blocks();
+    let [first, setup, _, change, restart, read, follow] = blocks();
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
     cluster
@@ -99,6 +99,28 @@ async fn curl_and_jq_join_drain_restart_and_follow_a_ring() {
     let (succeeded, output) = run(&mut cluster, &url, setup, restart).await;
     assert!(!succeeded && output.contains("resume the ring"), "{output}");
     cluster.assert_no_panics();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl and jq"]
+async fn curl_creates_a_cluster_and_a_ring_with_a_long_reason() {
+    let [_, setup, create, ..] = blocks();
+    let mut cluster = Cluster::set_up(crate::BINARY, 1, Setup::default());
+    cluster.start_servers();
+    let (server, reason) = (
+        cluster.endpoints[0].clone(),
+        "größere Platte; ".repeat(10) + "ü",
+    );
+    let script = format!(
+        "until curl -s $SERVER >/dev/null; do sleep 0.1; done\nREASON='{reason}'\n{}api Admin/ListAudit '{{}}'",
+        create.replace("127.0.0.1:7001", &server)
+    );
+    let (succeeded, output) = run(&mut cluster, &format!("http://{server}"), setup, &script).await;
+    assert!(succeeded && output.contains(&reason), "{output}");
+    assert_eq!(
+        cluster.state_of("orders", "db2").await.as_deref(),
+        Some("active")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
