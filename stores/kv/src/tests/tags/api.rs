@@ -78,7 +78,8 @@ fn random_steps(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_above_a_limit_changes_nothing_even_if_its_closure_ignores_the_error() {
     let rig = Rig::start().await;
-    let breaches: [(&str, fn(&mut Txn) -> Result<(), Status>); 5] = [
+    type Breach = fn(&mut Txn) -> Result<(), Status>;
+    let breaches: [(&str, Breach); 5] = [
         ("split it", |txn| txn.put("b", vec![0; LARGEST_VALUE])),
         ("has 0 bytes", |txn| txn.delete("")),
         ("has 801 bytes", |txn| {
