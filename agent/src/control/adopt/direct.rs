@@ -4,7 +4,10 @@ use annulus_ring::{FeatureLevel, SessionId};
 use tracing::{info, warn};
 
 use super::{Adopter, Current, StepError};
-use crate::{identity::Identity, simulated, types::directive::Directive};
+use crate::{
+    identity::Identity,
+    types::{directive::Directive, simulated},
+};
 
 impl Adopter {
     /// Applies the newest directive, once its epoch is adopted.
