@@ -80,12 +80,11 @@ fn the_node_is_short_and_says_nothing_about_replication() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the examples, which `cargo test --workspace` builds; also in long(soak)"]
+#[ignore = "needs the examples, which `cargo test --workspace` builds"]
 async fn the_demo_keeps_every_transfer_when_an_owner_dies_during_a_join() {
     annulus_tests::cluster_limit::wait_for_turn();
-    let rounds = annulus_tests::wait::scale_for_soak(1_usize, 4).to_string();
     let demo = tokio::process::Command::new(crate::guides::examples::example("failover"))
-        .arg(rounds)
+        .arg("2")
         .kill_on_drop(true)
         .output();
     let output = demo.await.expect("the example is built");
