@@ -24,6 +24,7 @@ use std::{
 };
 
 use annulus_proto::{
+    delta::{self, Held},
     snapshot::{DecodeError, Expect, verify_and_decode},
     v1,
 };
@@ -366,11 +367,27 @@ impl AdminClient {
         epoch: Option<Epoch>,
         read: Read,
     ) -> Result<(Snapshot, v1::SnapshotBytes), AdminError> {
+        self.snapshot_after(ring, epoch, read, None).await
+    }
+
+    /// Like [`Self::snapshot_bytes`], but lets the server send a delta from `base`.
+    pub(crate) async fn snapshot_after(
+        &self,
+        ring: &RingName,
+        epoch: Option<Epoch>,
+        read: Read,
+        base: Option<Held<'_>>,
+    ) -> Result<(Snapshot, v1::SnapshotBytes), AdminError> {
         let requested = epoch.map_or(0, |epoch| epoch.0);
         let request = v1::GetSnapshotRequest {
             ring: ring.to_string(),
             mode: read.into(),
             epoch: requested,
+            have: base.map(|base| v1::EpochRef {
+                generation: base.snapshot.generation.0,
+                epoch: base.snapshot.epoch.0,
+                checksum: base.bytes.checksum.clone(),
+            }),
         };
         let (endpoint, answer) = self
             .ask(CallMode::Read, request, wire::get_snapshot)
@@ -379,16 +396,22 @@ impl AdminClient {
             endpoint: endpoint.clone(),
             what,
         };
-        let bytes = answer
-            .snapshot
-            .ok_or_else(|| broken("it has no snapshot".to_owned()))?;
         let expect = Expect {
             cluster_id: self.expected,
             ring,
             held: None,
         };
-        let snapshot = verify_and_decode(&bytes, expect)
-            .map_err(|error: DecodeError| broken(error.to_string()))?;
+        let (bytes, snapshot) = match (answer.snapshot, answer.delta.zip(base)) {
+            (Some(bytes), _) => {
+                let snapshot = verify_and_decode(&bytes, expect)
+                    .map_err(|error: DecodeError| broken(error.to_string()))?;
+                (bytes, snapshot)
+            }
+            (None, Some((delta, base))) => {
+                delta::apply(base, &delta, expect).map_err(|error| broken(error.to_string()))?
+            }
+            (None, None) => return Err(broken("it has no snapshot".to_owned())),
+        };
         if requested != 0 && snapshot.epoch.0 != requested {
             let found = snapshot.epoch;
             return Err(broken(format!(

@@ -9,7 +9,7 @@ use std::{
 };
 
 use annulus_proto::{
-    delta::{self, DeltaError, Held},
+    delta::{self, DeltaError},
     snapshot::{DecodeError, Expect, verify_and_decode},
     v1,
 };
@@ -260,11 +260,7 @@ impl Current {
             what: "the client has no base snapshot",
         };
         let held = writer.held.as_ref().ok_or(nothing)?;
-        let base = Held {
-            bytes: held.bytes(),
-            snapshot: held.table().snapshot(),
-        };
-        let (bytes, snapshot) = delta::apply(base, delta, writer.expect(&self.ring))?;
+        let (bytes, snapshot) = delta::apply(held.held(), delta, writer.expect(&self.ring))?;
         let reference = self.swap_in(&mut writer, bytes.clone(), snapshot)?;
         Ok((reference, bytes))
     }

@@ -119,8 +119,8 @@ impl History {
         }
     }
 
-    /// Waits for the next event. Each epoch that the client's watch has passed costs one request and a
-    /// full snapshot's download.
+    /// Waits for the next event. Each epoch that the client's watch has passed costs one request, which
+    /// usually returns a delta.
     ///
     /// While the servers are unavailable, this logs a warning and retries without a time limit. It is
     /// cancel safe: if the future is dropped, the next call continues its work.

@@ -3,6 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use annulus_proto::{
+    delta::Held,
     snapshot::{DecodeError, placement, services},
     v1,
 };
@@ -54,6 +55,14 @@ impl RingSnapshot {
         let table = table.map_err(|source| SnapshotRefused::Compile { epoch, source })?;
         let table = Arc::new(table.with_services(services(&bytes)?));
         Ok(Self { id, bytes, table })
+    }
+
+    /// The base for a delta.
+    pub(crate) fn held(&self) -> Held<'_> {
+        Held {
+            bytes: &self.bytes,
+            snapshot: self.table.snapshot(),
+        }
     }
 
     /// The generation, epoch and checksum.

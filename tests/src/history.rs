@@ -71,6 +71,7 @@ impl SnapshotStore {
             ring: self.ring.to_string(),
             mode: v1::ReadMode::Local.into(),
             epoch: epoch.0,
+            have: None,
         };
         let answer = self
             .admin

@@ -195,7 +195,7 @@ fn ten_thousand_corrupt_snapshots_and_deltas_are_rejected() {
     let [first, second, third] = [&old, &new, &newer].map(rings::seal);
     let current = Current::new(ring, None);
     let before = current.offer(&first).unwrap();
-    let held = |bytes, snapshot| Held { bytes, snapshot };
+    let held = |bytes, snapshot| delta::Held { bytes, snapshot };
     let delta = delta::between(held(&first, &old), held(&second, &new)).unwrap();
     let mut unharmed = 0;
     for seed in 0..DAMAGES {

@@ -25,6 +25,8 @@ pub(super) struct Cursor {
     due: Epoch,
     /// The checksum of the epoch before `due`, if it is known.
     previous: Option<Checksum>,
+    /// The snapshot that was reported last, from which a server can send a delta.
+    base: Option<RingSnapshot>,
     /// The snapshot that follows the gap that was just reported.
     after_gap: Option<RingSnapshot>,
 }
@@ -38,6 +40,7 @@ impl Cursor {
             // `GetSnapshot` takes 0 to mean the newest epoch.
             due: from.max(Epoch(1)),
             previous: None,
+            base: None,
             after_gap: None,
         }
     }
@@ -68,6 +71,7 @@ impl Cursor {
             },
         };
         self.advance_past(snapshot.id());
+        self.base = Some(snapshot.clone());
         Ok(Event::Snapshot(snapshot))
     }
 
@@ -112,7 +116,11 @@ impl Cursor {
                 }
                 Ok(later) => return Ok((later, gap(GapCause::Trimmed))),
                 Err(FetchError::NoServer) => return Ok((newest.clone(), gap(GapCause::NoServer))),
-                Err(FetchError::Failed(error)) => return Err(error),
+                Err(FetchError::Failed(error)) => {
+                    // If a delta was at fault, the full snapshot may still be valid.
+                    self.base = None;
+                    return Err(error);
+                }
                 Err(FetchError::Transient(error)) => {
                     tracing::warn!(ring = %self.client.ring(), epoch = %self.due, %error,
                         "cannot fetch a skipped epoch, retrying");
@@ -147,7 +155,8 @@ impl Cursor {
         if newest.id().order() == (generation, self.due) {
             return Ok(newest.clone());
         }
-        if let Some(due) = self.fetcher.get(generation, self.due).await? {
+        let base = self.base.as_ref();
+        if let Some(due) = self.fetcher.get(generation, self.due, base).await? {
             return Ok(due);
         }
         // A ring that is created again starts at epoch 1.

@@ -30,17 +30,19 @@ impl Fetcher {
         }
     }
 
-    /// Returns the verified snapshot of an epoch, or `None` if the cluster does not store it.
+    /// Returns the verified snapshot of an epoch, or `None` if the cluster does not store it. It may come as a delta
+    /// from `base`.
     pub(super) async fn get(
         &self,
         generation: Generation,
         epoch: Epoch,
+        base: Option<&RingSnapshot>,
     ) -> Result<Option<RingSnapshot>, FetchError> {
         // A snapshot never changes, so any server's copy will do, even without a quorum. Only a
         // linearizable read shows that it is gone, because a server may lag.
-        match self.read(generation, epoch, Read::Local).await? {
+        match self.read(generation, epoch, Read::Local, base).await? {
             Some(snapshot) => Ok(Some(snapshot)),
-            None => self.read(generation, epoch, Read::Linearizable).await,
+            None => self.read(generation, epoch, Read::Linearizable, base).await,
         }
     }
 
@@ -56,7 +58,7 @@ impl Fetcher {
         let mut oldest = newest.clone();
         while oldest.epoch().0.saturating_sub(missing.0) > 1 {
             let middle = Epoch(missing.0.midpoint(oldest.epoch().0));
-            match self.get(newest.id().generation, middle).await? {
+            match self.get(newest.id().generation, middle, None).await? {
                 Some(stored) => oldest = stored,
                 None => missing = middle,
             }
@@ -69,14 +71,16 @@ impl Fetcher {
         generation: Generation,
         epoch: Epoch,
         read: Read,
+        base: Option<&RingSnapshot>,
     ) -> Result<Option<RingSnapshot>, FetchError> {
         let admin = self.admin.get_or_init(|| self.client.admin());
         let admin = admin.as_ref().ok_or(FetchError::NoServer)?;
         let ring = self.client.ring();
-        match admin.snapshot_bytes(ring, Some(epoch), read).await {
+        let held = base.map(RingSnapshot::held);
+        match admin.snapshot_after(ring, Some(epoch), read, held).await {
             // The request cannot name a generation. A server returns the newest one that has this epoch.
             Ok((decoded, _)) if decoded.generation != generation => Ok(None),
-            Ok((decoded, bytes)) => RingSnapshot::compile(bytes, decoded, None)
+            Ok((decoded, bytes)) => RingSnapshot::compile(bytes, decoded, base)
                 .map(Some)
                 .map_err(|refused| FetchError::Failed(refused.into())),
             Err(AdminError::Refused { name, .. })

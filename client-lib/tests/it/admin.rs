@@ -521,8 +521,8 @@ impl v1::admin_server::Admin for Admin {
     ) -> Answer<v1::GetSnapshotResponse> {
         let snapshot = Some((self.snapshots)(request.into_inner())?);
         Ok(Response::new(v1::GetSnapshotResponse {
-            freshness: None,
             snapshot,
+            ..Default::default()
         }))
     }
     async fn get_decoded_snapshot(

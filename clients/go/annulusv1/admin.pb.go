@@ -4680,7 +4680,9 @@ type GetSnapshotRequest struct {
 	Ring  string                 `protobuf:"bytes,1,opt,name=ring,proto3" json:"ring,omitempty"`
 	Mode  ReadMode               `protobuf:"varint,2,opt,name=mode,proto3,enum=annulus.v1.ReadMode" json:"mode,omitempty"`
 	// 0 = the newest.
-	Epoch         uint64 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Epoch uint64 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// A snapshot that the caller has. If the server stores it too, it may respond with a delta from it.
+	Have          *EpochRef `protobuf:"bytes,4,opt,name=have,proto3" json:"have,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4736,10 +4738,19 @@ func (x *GetSnapshotRequest) GetEpoch() uint64 {
 	return 0
 }
 
+func (x *GetSnapshotRequest) GetHave() *EpochRef {
+	if x != nil {
+		return x.Have
+	}
+	return nil
+}
+
 type GetSnapshotResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Freshness     *Freshness             `protobuf:"bytes,1,opt,name=freshness,proto3" json:"freshness,omitempty"`
-	Snapshot      *SnapshotBytes         `protobuf:"bytes,2,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Freshness *Freshness             `protobuf:"bytes,1,opt,name=freshness,proto3" json:"freshness,omitempty"`
+	// Absent if `delta` is set.
+	Snapshot      *SnapshotBytes `protobuf:"bytes,2,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	Delta         *Delta         `protobuf:"bytes,3,opt,name=delta,proto3" json:"delta,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4784,6 +4795,13 @@ func (x *GetSnapshotResponse) GetFreshness() *Freshness {
 func (x *GetSnapshotResponse) GetSnapshot() *SnapshotBytes {
 	if x != nil {
 		return x.Snapshot
+	}
+	return nil
+}
+
+func (x *GetSnapshotResponse) GetDelta() *Delta {
+	if x != nil {
+		return x.Delta
 	}
 	return nil
 }
@@ -5744,7 +5762,7 @@ var File_annulus_v1_admin_proto protoreflect.FileDescriptor
 const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16annulus/v1/admin.proto\x12\n" +
-	"annulus.v1\x1a\x17annulus/v1/access.proto\x1a\x16annulus/v1/audit.proto\x1a\x17annulus/v1/backup.proto\x1a\x18annulus/v1/balance.proto\x1a\x17annulus/v1/common.proto\x1a\x18annulus/v1/explain.proto\x1a\x19annulus/v1/external.proto\x1a\x1dannulus/v1/housekeeping.proto\x1a\x15annulus/v1/load.proto\x1a\x15annulus/v1/plan.proto\x1a\x19annulus/v1/recovery.proto\x1a\x1cannulus/v1/repartition.proto\x1a\x18annulus/v1/servers.proto\x1a\x17annulus/v1/status.proto\x1a\x15annulus/v1/task.proto\x1a\x18annulus/v1/upgrade.proto\"\xb0\x01\n" +
+	"annulus.v1\x1a\x17annulus/v1/access.proto\x1a\x16annulus/v1/audit.proto\x1a\x17annulus/v1/backup.proto\x1a\x18annulus/v1/balance.proto\x1a\x17annulus/v1/common.proto\x1a\x18annulus/v1/explain.proto\x1a\x19annulus/v1/external.proto\x1a\x1dannulus/v1/housekeeping.proto\x1a\x15annulus/v1/load.proto\x1a\x15annulus/v1/plan.proto\x1a\x19annulus/v1/recovery.proto\x1a\x1cannulus/v1/repartition.proto\x1a\x18annulus/v1/servers.proto\x1a\x17annulus/v1/status.proto\x1a\x15annulus/v1/task.proto\x1a\x18annulus/v1/upgrade.proto\x1a\x16annulus/v1/watch.proto\"\xb0\x01\n" +
 	"\x12InitClusterRequest\x12?\n" +
 	"\aservers\x18\x01 \x03(\v2%.annulus.v1.InitClusterRequest.ServerR\aservers\x12#\n" +
 	"\rfeature_level\x18\x02 \x01(\rR\ffeatureLevel\x1a4\n" +
@@ -6269,14 +6287,16 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\tR\x05owner\x12\x1c\n" +
 	"\tsuccessor\x18\x03 \x01(\tR\tsuccessor\x12\x16\n" +
-	"\x06ranges\x18\x04 \x01(\rR\x06ranges\"h\n" +
+	"\x06ranges\x18\x04 \x01(\rR\x06ranges\"\x92\x01\n" +
 	"\x12GetSnapshotRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12(\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\x12\x14\n" +
-	"\x05epoch\x18\x03 \x01(\x04R\x05epoch\"\x81\x01\n" +
+	"\x05epoch\x18\x03 \x01(\x04R\x05epoch\x12(\n" +
+	"\x04have\x18\x04 \x01(\v2\x14.annulus.v1.EpochRefR\x04have\"\xaa\x01\n" +
 	"\x13GetSnapshotResponse\x123\n" +
 	"\tfreshness\x18\x01 \x01(\v2\x15.annulus.v1.FreshnessR\tfreshness\x125\n" +
-	"\bsnapshot\x18\x02 \x01(\v2\x19.annulus.v1.SnapshotBytesR\bsnapshot\"\xbd\x02\n" +
+	"\bsnapshot\x18\x02 \x01(\v2\x19.annulus.v1.SnapshotBytesR\bsnapshot\x12'\n" +
+	"\x05delta\x18\x03 \x01(\v2\x11.annulus.v1.DeltaR\x05delta\"\xbd\x02\n" +
 	"\x19GetDecodedSnapshotRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12(\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\x12\x14\n" +
@@ -6543,57 +6563,58 @@ var file_annulus_v1_admin_proto_goTypes = []any{
 	(Availability)(0),                       // 81: annulus.v1.Availability
 	(*TlsStatus)(nil),                       // 82: annulus.v1.TlsStatus
 	(*SnapshotBytes)(nil),                   // 83: annulus.v1.SnapshotBytes
-	(*MemberSection)(nil),                   // 84: annulus.v1.MemberSection
-	(*Load)(nil),                            // 85: annulus.v1.Load
-	(*UpgradeStatusRequest)(nil),            // 86: annulus.v1.UpgradeStatusRequest
-	(*FinalizeUpgradeRequest)(nil),          // 87: annulus.v1.FinalizeUpgradeRequest
-	(*VerifyStateRequest)(nil),              // 88: annulus.v1.VerifyStateRequest
-	(*AddServerRequest)(nil),                // 89: annulus.v1.AddServerRequest
-	(*RemoveServerRequest)(nil),             // 90: annulus.v1.RemoveServerRequest
-	(*ReplaceServerRequest)(nil),            // 91: annulus.v1.ReplaceServerRequest
-	(*SetServerAddressRequest)(nil),         // 92: annulus.v1.SetServerAddressRequest
-	(*TransferLeadershipRequest)(nil),       // 93: annulus.v1.TransferLeadershipRequest
-	(*SaveBackupRequest)(nil),               // 94: annulus.v1.SaveBackupRequest
-	(*IdentityRequest)(nil),                 // 95: annulus.v1.IdentityRequest
-	(*ListRevokedRequest)(nil),              // 96: annulus.v1.ListRevokedRequest
-	(*ListAuditRequest)(nil),                // 97: annulus.v1.ListAuditRequest
-	(*PlanRepartitionRequest)(nil),          // 98: annulus.v1.PlanRepartitionRequest
-	(*AbortRepartitionRequest)(nil),         // 99: annulus.v1.AbortRepartitionRequest
-	(*NodeTaskRequest)(nil),                 // 100: annulus.v1.NodeTaskRequest
-	(*SetBalanceRequest)(nil),               // 101: annulus.v1.SetBalanceRequest
-	(*DeleteRingRequest)(nil),               // 102: annulus.v1.DeleteRingRequest
-	(*ForgetNodeRequest)(nil),               // 103: annulus.v1.ForgetNodeRequest
-	(*SetRetentionRequest)(nil),             // 104: annulus.v1.SetRetentionRequest
-	(*MakePlanRequest)(nil),                 // 105: annulus.v1.MakePlanRequest
-	(*ListPlansRequest)(nil),                // 106: annulus.v1.ListPlansRequest
-	(*GetPlanRequest)(nil),                  // 107: annulus.v1.GetPlanRequest
-	(*PlanRequest)(nil),                     // 108: annulus.v1.PlanRequest
-	(*ExplainRangeRequest)(nil),             // 109: annulus.v1.ExplainRangeRequest
-	(*ExplainChangeRequest)(nil),            // 110: annulus.v1.ExplainChangeRequest
-	(*WhyKeptRequest)(nil),                  // 111: annulus.v1.WhyKeptRequest
-	(*GetRecoveryRequest)(nil),              // 112: annulus.v1.GetRecoveryRequest
-	(*AdoptRingRequest)(nil),                // 113: annulus.v1.AdoptRingRequest
-	(*DeclareNodeRequest)(nil),              // 114: annulus.v1.DeclareNodeRequest
-	(*SetAvailabilityRequest)(nil),          // 115: annulus.v1.SetAvailabilityRequest
-	(*SetOwnerRequest)(nil),                 // 116: annulus.v1.SetOwnerRequest
-	(*BeginRecoveryRequest)(nil),            // 117: annulus.v1.BeginRecoveryRequest
-	(*SetMoveLimitRequest)(nil),             // 118: annulus.v1.SetMoveLimitRequest
-	(*EvenOwnersRequest)(nil),               // 119: annulus.v1.EvenOwnersRequest
-	(*UpgradeStatus)(nil),                   // 120: annulus.v1.UpgradeStatus
-	(*FinalizeUpgradeResponse)(nil),         // 121: annulus.v1.FinalizeUpgradeResponse
-	(*VerifyStateResponse)(nil),             // 122: annulus.v1.VerifyStateResponse
-	(*ServerChangeResponse)(nil),            // 123: annulus.v1.ServerChangeResponse
-	(*BackupChunk)(nil),                     // 124: annulus.v1.BackupChunk
-	(*ListRevokedResponse)(nil),             // 125: annulus.v1.ListRevokedResponse
-	(*ListAuditResponse)(nil),               // 126: annulus.v1.ListAuditResponse
-	(*RepartitionPlan)(nil),                 // 127: annulus.v1.RepartitionPlan
-	(*NodeTaskResponse)(nil),                // 128: annulus.v1.NodeTaskResponse
-	(*ListPlansResponse)(nil),               // 129: annulus.v1.ListPlansResponse
-	(*GetPlanResponse)(nil),                 // 130: annulus.v1.GetPlanResponse
-	(*ExplainRangeResponse)(nil),            // 131: annulus.v1.ExplainRangeResponse
-	(*ExplainChangeResponse)(nil),           // 132: annulus.v1.ExplainChangeResponse
-	(*WhyKeptResponse)(nil),                 // 133: annulus.v1.WhyKeptResponse
-	(*RecoveryStatus)(nil),                  // 134: annulus.v1.RecoveryStatus
+	(*Delta)(nil),                           // 84: annulus.v1.Delta
+	(*MemberSection)(nil),                   // 85: annulus.v1.MemberSection
+	(*Load)(nil),                            // 86: annulus.v1.Load
+	(*UpgradeStatusRequest)(nil),            // 87: annulus.v1.UpgradeStatusRequest
+	(*FinalizeUpgradeRequest)(nil),          // 88: annulus.v1.FinalizeUpgradeRequest
+	(*VerifyStateRequest)(nil),              // 89: annulus.v1.VerifyStateRequest
+	(*AddServerRequest)(nil),                // 90: annulus.v1.AddServerRequest
+	(*RemoveServerRequest)(nil),             // 91: annulus.v1.RemoveServerRequest
+	(*ReplaceServerRequest)(nil),            // 92: annulus.v1.ReplaceServerRequest
+	(*SetServerAddressRequest)(nil),         // 93: annulus.v1.SetServerAddressRequest
+	(*TransferLeadershipRequest)(nil),       // 94: annulus.v1.TransferLeadershipRequest
+	(*SaveBackupRequest)(nil),               // 95: annulus.v1.SaveBackupRequest
+	(*IdentityRequest)(nil),                 // 96: annulus.v1.IdentityRequest
+	(*ListRevokedRequest)(nil),              // 97: annulus.v1.ListRevokedRequest
+	(*ListAuditRequest)(nil),                // 98: annulus.v1.ListAuditRequest
+	(*PlanRepartitionRequest)(nil),          // 99: annulus.v1.PlanRepartitionRequest
+	(*AbortRepartitionRequest)(nil),         // 100: annulus.v1.AbortRepartitionRequest
+	(*NodeTaskRequest)(nil),                 // 101: annulus.v1.NodeTaskRequest
+	(*SetBalanceRequest)(nil),               // 102: annulus.v1.SetBalanceRequest
+	(*DeleteRingRequest)(nil),               // 103: annulus.v1.DeleteRingRequest
+	(*ForgetNodeRequest)(nil),               // 104: annulus.v1.ForgetNodeRequest
+	(*SetRetentionRequest)(nil),             // 105: annulus.v1.SetRetentionRequest
+	(*MakePlanRequest)(nil),                 // 106: annulus.v1.MakePlanRequest
+	(*ListPlansRequest)(nil),                // 107: annulus.v1.ListPlansRequest
+	(*GetPlanRequest)(nil),                  // 108: annulus.v1.GetPlanRequest
+	(*PlanRequest)(nil),                     // 109: annulus.v1.PlanRequest
+	(*ExplainRangeRequest)(nil),             // 110: annulus.v1.ExplainRangeRequest
+	(*ExplainChangeRequest)(nil),            // 111: annulus.v1.ExplainChangeRequest
+	(*WhyKeptRequest)(nil),                  // 112: annulus.v1.WhyKeptRequest
+	(*GetRecoveryRequest)(nil),              // 113: annulus.v1.GetRecoveryRequest
+	(*AdoptRingRequest)(nil),                // 114: annulus.v1.AdoptRingRequest
+	(*DeclareNodeRequest)(nil),              // 115: annulus.v1.DeclareNodeRequest
+	(*SetAvailabilityRequest)(nil),          // 116: annulus.v1.SetAvailabilityRequest
+	(*SetOwnerRequest)(nil),                 // 117: annulus.v1.SetOwnerRequest
+	(*BeginRecoveryRequest)(nil),            // 118: annulus.v1.BeginRecoveryRequest
+	(*SetMoveLimitRequest)(nil),             // 119: annulus.v1.SetMoveLimitRequest
+	(*EvenOwnersRequest)(nil),               // 120: annulus.v1.EvenOwnersRequest
+	(*UpgradeStatus)(nil),                   // 121: annulus.v1.UpgradeStatus
+	(*FinalizeUpgradeResponse)(nil),         // 122: annulus.v1.FinalizeUpgradeResponse
+	(*VerifyStateResponse)(nil),             // 123: annulus.v1.VerifyStateResponse
+	(*ServerChangeResponse)(nil),            // 124: annulus.v1.ServerChangeResponse
+	(*BackupChunk)(nil),                     // 125: annulus.v1.BackupChunk
+	(*ListRevokedResponse)(nil),             // 126: annulus.v1.ListRevokedResponse
+	(*ListAuditResponse)(nil),               // 127: annulus.v1.ListAuditResponse
+	(*RepartitionPlan)(nil),                 // 128: annulus.v1.RepartitionPlan
+	(*NodeTaskResponse)(nil),                // 129: annulus.v1.NodeTaskResponse
+	(*ListPlansResponse)(nil),               // 130: annulus.v1.ListPlansResponse
+	(*GetPlanResponse)(nil),                 // 131: annulus.v1.GetPlanResponse
+	(*ExplainRangeResponse)(nil),            // 132: annulus.v1.ExplainRangeResponse
+	(*ExplainChangeResponse)(nil),           // 133: annulus.v1.ExplainChangeResponse
+	(*WhyKeptResponse)(nil),                 // 134: annulus.v1.WhyKeptResponse
+	(*RecoveryStatus)(nil),                  // 135: annulus.v1.RecoveryStatus
 }
 var file_annulus_v1_admin_proto_depIdxs = []int32{
 	59,  // 0: annulus.v1.InitClusterRequest.servers:type_name -> annulus.v1.InitClusterRequest.Server
@@ -6656,164 +6677,166 @@ var file_annulus_v1_admin_proto_depIdxs = []int32{
 	81,  // 57: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
 	82,  // 58: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
 	67,  // 59: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
-	68,  // 60: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
-	83,  // 61: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
-	67,  // 62: annulus.v1.GetDecodedSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
-	68,  // 63: annulus.v1.DecodedSnapshot.freshness:type_name -> annulus.v1.Freshness
-	84,  // 64: annulus.v1.DecodedSnapshot.members:type_name -> annulus.v1.MemberSection
-	66,  // 65: annulus.v1.DecodedSnapshot.slots:type_name -> annulus.v1.DecodedSnapshot.Slot
-	67,  // 66: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
-	68,  // 67: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
-	79,  // 68: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
-	82,  // 69: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
-	85,  // 70: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
-	3,   // 71: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
-	5,   // 72: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
-	86,  // 73: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
-	87,  // 74: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
-	88,  // 75: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
-	89,  // 76: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
-	90,  // 77: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
-	91,  // 78: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
-	92,  // 79: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
-	93,  // 80: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
-	94,  // 81: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
-	95,  // 82: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
-	95,  // 83: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
-	96,  // 84: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
-	97,  // 85: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
-	7,   // 86: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
-	10,  // 87: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
-	39,  // 88: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
-	41,  // 89: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
-	11,  // 90: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
-	12,  // 91: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
-	13,  // 92: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
-	14,  // 93: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
-	15,  // 94: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
-	16,  // 95: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
-	17,  // 96: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
-	18,  // 97: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
-	19,  // 98: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
-	98,  // 99: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
-	99,  // 100: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
-	20,  // 101: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
-	21,  // 102: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
-	22,  // 103: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
-	23,  // 104: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
-	29,  // 105: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
-	100, // 106: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
-	26,  // 107: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
-	28,  // 108: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
-	25,  // 109: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
-	31,  // 110: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
-	37,  // 111: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
-	37,  // 112: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
-	36,  // 113: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
-	32,  // 114: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
-	33,  // 115: annulus.v1.Admin.SetSelfService:input_type -> annulus.v1.SetSelfServiceRequest
-	101, // 116: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
-	35,  // 117: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
-	58,  // 118: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
-	102, // 119: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
-	103, // 120: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
-	104, // 121: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
-	9,   // 122: annulus.v1.Admin.SetWarmUp:input_type -> annulus.v1.SetWarmUpRequest
-	105, // 123: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
-	106, // 124: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
-	107, // 125: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
-	108, // 126: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
-	108, // 127: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
-	109, // 128: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
-	110, // 129: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
-	111, // 130: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
-	52,  // 131: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
-	54,  // 132: annulus.v1.Admin.GetDecodedSnapshot:input_type -> annulus.v1.GetDecodedSnapshotRequest
-	56,  // 133: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
-	112, // 134: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
-	113, // 135: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
-	114, // 136: annulus.v1.Admin.DeclareNode:input_type -> annulus.v1.DeclareNodeRequest
-	115, // 137: annulus.v1.Admin.SetAvailability:input_type -> annulus.v1.SetAvailabilityRequest
-	116, // 138: annulus.v1.Admin.SetOwner:input_type -> annulus.v1.SetOwnerRequest
-	117, // 139: annulus.v1.Admin.BeginRecovery:input_type -> annulus.v1.BeginRecoveryRequest
-	118, // 140: annulus.v1.Admin.SetMoveLimit:input_type -> annulus.v1.SetMoveLimitRequest
-	119, // 141: annulus.v1.Admin.EvenOwners:input_type -> annulus.v1.EvenOwnersRequest
-	4,   // 142: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
-	6,   // 143: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
-	120, // 144: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
-	121, // 145: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
-	122, // 146: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
-	123, // 147: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
-	123, // 148: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
-	123, // 149: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
-	123, // 150: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
-	123, // 151: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
-	124, // 152: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
-	38,  // 153: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
-	38,  // 154: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
-	125, // 155: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
-	126, // 156: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
-	38,  // 157: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
-	38,  // 158: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
-	40,  // 159: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
-	42,  // 160: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
-	38,  // 161: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
-	38,  // 162: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
-	38,  // 163: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
-	38,  // 164: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
-	38,  // 165: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
-	38,  // 166: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
-	38,  // 167: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
-	38,  // 168: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
-	38,  // 169: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
-	127, // 170: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
-	38,  // 171: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
-	38,  // 172: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
-	38,  // 173: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
-	38,  // 174: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
-	24,  // 175: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
-	30,  // 176: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
-	128, // 177: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
-	27,  // 178: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
-	72,  // 179: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
-	38,  // 180: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
-	38,  // 181: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
-	38,  // 182: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
-	38,  // 183: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
-	38,  // 184: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
-	38,  // 185: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
-	38,  // 186: annulus.v1.Admin.SetSelfService:output_type -> annulus.v1.MutationResponse
-	38,  // 187: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
-	77,  // 188: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
-	38,  // 189: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
-	38,  // 190: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
-	38,  // 191: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
-	38,  // 192: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
-	38,  // 193: annulus.v1.Admin.SetWarmUp:output_type -> annulus.v1.MutationResponse
-	38,  // 194: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
-	129, // 195: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
-	130, // 196: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
-	38,  // 197: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
-	38,  // 198: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
-	131, // 199: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
-	132, // 200: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
-	133, // 201: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
-	53,  // 202: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
-	55,  // 203: annulus.v1.Admin.GetDecodedSnapshot:output_type -> annulus.v1.DecodedSnapshot
-	57,  // 204: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
-	134, // 205: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
-	38,  // 206: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
-	38,  // 207: annulus.v1.Admin.DeclareNode:output_type -> annulus.v1.MutationResponse
-	38,  // 208: annulus.v1.Admin.SetAvailability:output_type -> annulus.v1.MutationResponse
-	38,  // 209: annulus.v1.Admin.SetOwner:output_type -> annulus.v1.MutationResponse
-	38,  // 210: annulus.v1.Admin.BeginRecovery:output_type -> annulus.v1.MutationResponse
-	38,  // 211: annulus.v1.Admin.SetMoveLimit:output_type -> annulus.v1.MutationResponse
-	38,  // 212: annulus.v1.Admin.EvenOwners:output_type -> annulus.v1.MutationResponse
-	142, // [142:213] is the sub-list for method output_type
-	71,  // [71:142] is the sub-list for method input_type
-	71,  // [71:71] is the sub-list for extension type_name
-	71,  // [71:71] is the sub-list for extension extendee
-	0,   // [0:71] is the sub-list for field type_name
+	79,  // 60: annulus.v1.GetSnapshotRequest.have:type_name -> annulus.v1.EpochRef
+	68,  // 61: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
+	83,  // 62: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
+	84,  // 63: annulus.v1.GetSnapshotResponse.delta:type_name -> annulus.v1.Delta
+	67,  // 64: annulus.v1.GetDecodedSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
+	68,  // 65: annulus.v1.DecodedSnapshot.freshness:type_name -> annulus.v1.Freshness
+	85,  // 66: annulus.v1.DecodedSnapshot.members:type_name -> annulus.v1.MemberSection
+	66,  // 67: annulus.v1.DecodedSnapshot.slots:type_name -> annulus.v1.DecodedSnapshot.Slot
+	67,  // 68: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
+	68,  // 69: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
+	79,  // 70: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
+	82,  // 71: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
+	86,  // 72: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
+	3,   // 73: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
+	5,   // 74: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
+	87,  // 75: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
+	88,  // 76: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
+	89,  // 77: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
+	90,  // 78: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
+	91,  // 79: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
+	92,  // 80: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
+	93,  // 81: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
+	94,  // 82: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
+	95,  // 83: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
+	96,  // 84: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
+	96,  // 85: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
+	97,  // 86: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
+	98,  // 87: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
+	7,   // 88: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
+	10,  // 89: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
+	39,  // 90: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
+	41,  // 91: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
+	11,  // 92: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
+	12,  // 93: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
+	13,  // 94: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
+	14,  // 95: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
+	15,  // 96: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
+	16,  // 97: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
+	17,  // 98: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
+	18,  // 99: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
+	19,  // 100: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
+	99,  // 101: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
+	100, // 102: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
+	20,  // 103: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
+	21,  // 104: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
+	22,  // 105: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
+	23,  // 106: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
+	29,  // 107: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
+	101, // 108: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
+	26,  // 109: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
+	28,  // 110: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
+	25,  // 111: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
+	31,  // 112: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
+	37,  // 113: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
+	37,  // 114: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
+	36,  // 115: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
+	32,  // 116: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
+	33,  // 117: annulus.v1.Admin.SetSelfService:input_type -> annulus.v1.SetSelfServiceRequest
+	102, // 118: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
+	35,  // 119: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
+	58,  // 120: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
+	103, // 121: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
+	104, // 122: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
+	105, // 123: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
+	9,   // 124: annulus.v1.Admin.SetWarmUp:input_type -> annulus.v1.SetWarmUpRequest
+	106, // 125: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
+	107, // 126: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
+	108, // 127: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
+	109, // 128: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
+	109, // 129: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
+	110, // 130: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
+	111, // 131: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
+	112, // 132: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
+	52,  // 133: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
+	54,  // 134: annulus.v1.Admin.GetDecodedSnapshot:input_type -> annulus.v1.GetDecodedSnapshotRequest
+	56,  // 135: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
+	113, // 136: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
+	114, // 137: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
+	115, // 138: annulus.v1.Admin.DeclareNode:input_type -> annulus.v1.DeclareNodeRequest
+	116, // 139: annulus.v1.Admin.SetAvailability:input_type -> annulus.v1.SetAvailabilityRequest
+	117, // 140: annulus.v1.Admin.SetOwner:input_type -> annulus.v1.SetOwnerRequest
+	118, // 141: annulus.v1.Admin.BeginRecovery:input_type -> annulus.v1.BeginRecoveryRequest
+	119, // 142: annulus.v1.Admin.SetMoveLimit:input_type -> annulus.v1.SetMoveLimitRequest
+	120, // 143: annulus.v1.Admin.EvenOwners:input_type -> annulus.v1.EvenOwnersRequest
+	4,   // 144: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
+	6,   // 145: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
+	121, // 146: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
+	122, // 147: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
+	123, // 148: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
+	124, // 149: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
+	124, // 150: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
+	124, // 151: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
+	124, // 152: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
+	124, // 153: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
+	125, // 154: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
+	38,  // 155: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
+	38,  // 156: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
+	126, // 157: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
+	127, // 158: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
+	38,  // 159: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
+	38,  // 160: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
+	40,  // 161: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
+	42,  // 162: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
+	38,  // 163: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
+	38,  // 164: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
+	38,  // 165: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
+	38,  // 166: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
+	38,  // 167: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
+	38,  // 168: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
+	38,  // 169: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
+	38,  // 170: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
+	38,  // 171: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
+	128, // 172: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
+	38,  // 173: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
+	38,  // 174: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
+	38,  // 175: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
+	38,  // 176: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
+	24,  // 177: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
+	30,  // 178: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
+	129, // 179: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
+	27,  // 180: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
+	72,  // 181: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
+	38,  // 182: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
+	38,  // 183: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
+	38,  // 184: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
+	38,  // 185: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
+	38,  // 186: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
+	38,  // 187: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
+	38,  // 188: annulus.v1.Admin.SetSelfService:output_type -> annulus.v1.MutationResponse
+	38,  // 189: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
+	77,  // 190: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
+	38,  // 191: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
+	38,  // 192: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
+	38,  // 193: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
+	38,  // 194: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
+	38,  // 195: annulus.v1.Admin.SetWarmUp:output_type -> annulus.v1.MutationResponse
+	38,  // 196: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
+	130, // 197: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
+	131, // 198: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
+	38,  // 199: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
+	38,  // 200: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
+	132, // 201: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
+	133, // 202: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
+	134, // 203: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
+	53,  // 204: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
+	55,  // 205: annulus.v1.Admin.GetDecodedSnapshot:output_type -> annulus.v1.DecodedSnapshot
+	57,  // 206: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
+	135, // 207: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
+	38,  // 208: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
+	38,  // 209: annulus.v1.Admin.DeclareNode:output_type -> annulus.v1.MutationResponse
+	38,  // 210: annulus.v1.Admin.SetAvailability:output_type -> annulus.v1.MutationResponse
+	38,  // 211: annulus.v1.Admin.SetOwner:output_type -> annulus.v1.MutationResponse
+	38,  // 212: annulus.v1.Admin.BeginRecovery:output_type -> annulus.v1.MutationResponse
+	38,  // 213: annulus.v1.Admin.SetMoveLimit:output_type -> annulus.v1.MutationResponse
+	38,  // 214: annulus.v1.Admin.EvenOwners:output_type -> annulus.v1.MutationResponse
+	144, // [144:215] is the sub-list for method output_type
+	73,  // [73:144] is the sub-list for method input_type
+	73,  // [73:73] is the sub-list for extension type_name
+	73,  // [73:73] is the sub-list for extension extendee
+	0,   // [0:73] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_admin_proto_init() }
@@ -6837,6 +6860,7 @@ func file_annulus_v1_admin_proto_init() {
 	file_annulus_v1_status_proto_init()
 	file_annulus_v1_task_proto_init()
 	file_annulus_v1_upgrade_proto_init()
+	file_annulus_v1_watch_proto_init()
 	file_annulus_v1_admin_proto_msgTypes[4].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[8].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[9].OneofWrappers = []any{}

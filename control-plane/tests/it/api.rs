@@ -446,6 +446,7 @@ async fn bad_calls(admin: &mut Admin) -> Vec<BadCall> {
         ring: "r".to_owned(),
         mode: LINEARIZABLE,
         epoch: 9_999,
+        have: None,
     };
     bad!(
         "epoch",

@@ -232,3 +232,42 @@ async fn a_watcher_with_a_recent_epoch_rebuilds_the_exact_snapshot_from_deltas()
     stranger.reads_to(epoch).await;
     assert_eq!((stranger.fulls, stranger.deltas), (1, 0));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_stored_epoch_comes_as_a_delta_only_from_a_stored_snapshot() {
+    let cluster = Cluster::three().await;
+    let _agents = founded(&cluster).await;
+    let _joiner = grows(&cluster, hello("d")).await;
+    let (last, epoch) = at_rest(&cluster, 4).await;
+    let get = async |epoch, have| {
+        let request = v1::GetSnapshotRequest {
+            ring: "r".to_owned(),
+            mode: v1::ReadMode::Linearizable.into(),
+            epoch,
+            have,
+        };
+        let response = within("the epoch", cluster.admin(1).get_snapshot(request)).await;
+        response.unwrap().into_inner()
+    };
+    let bytes = get(epoch - 1, None).await.snapshot.unwrap();
+    let snapshot = decode(&bytes);
+    let mut have = v1::EpochRef {
+        generation: snapshot.generation.0,
+        epoch: epoch - 1,
+        checksum: bytes.checksum.clone(),
+    };
+
+    let response = get(epoch, Some(have.clone())).await;
+    assert_eq!(response.snapshot, None);
+    let base = Held {
+        bytes: &bytes,
+        snapshot: &snapshot,
+    };
+    let applied = delta::apply(base, &response.delta.unwrap(), expect(&ring()));
+    assert_eq!(applied.unwrap().0, last);
+
+    have.checksum = vec![0; 32].into();
+    let response = get(epoch, Some(have)).await;
+    assert_eq!((response.snapshot, response.delta), (Some(last), None));
+}

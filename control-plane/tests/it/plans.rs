@@ -132,6 +132,7 @@ async fn snapshot(cluster: &Cluster, epoch: u64) -> Snapshot {
         ring: "r".to_owned(),
         mode: LINEARIZABLE,
         epoch,
+        have: None,
     };
     let answer = within("snapshot", cluster.admin(1).get_snapshot(request)).await;
     let bytes = answer.expect("kept").into_inner().snapshot.expect("bytes");

@@ -3198,6 +3198,612 @@ pub mod verify_state_response {
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchRequest {
+    #[prost(string, tag = "1")]
+    pub ring: ::prost::alloc::string::String,
+    /// The watcher's current snapshot; absent = none. The server sends only newer epochs.
+    #[prost(message, optional, tag = "2")]
+    pub have: ::core::option::Option<EpochRef>,
+    /// The watcher's name for status output, such as program and host. At most 128 bytes.
+    #[prost(string, tag = "3")]
+    pub watcher: ::prost::alloc::string::String,
+    /// More rings on the same stream, at most 64.
+    #[prost(message, repeated, tag = "4")]
+    pub also: ::prost::alloc::vec::Vec<RingWatched>,
+    /// Always send full snapshots, for watchers that cannot apply a delta.
+    #[prost(bool, tag = "5")]
+    pub whole: bool,
+    /// Set after every known server has closed the stream with REASON_BEHIND. A lagging server then keeps
+    /// the stream open for up to a minute, and reports its lag in Progress.
+    #[prost(bool, tag = "6")]
+    pub patient: bool,
+    /// Asks for a ServerList before any other event, and again whenever it changes.
+    #[prost(bool, tag = "7")]
+    pub list_servers: bool,
+    /// The cluster that the reader expects: 16 bytes, or empty if unknown. Other clusters refuse the watch.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub cluster_id: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RingWatched {
+    #[prost(string, tag = "1")]
+    pub ring: ::prost::alloc::string::String,
+    /// As in WatchRequest.
+    #[prost(message, optional, tag = "2")]
+    pub have: ::core::option::Option<EpochRef>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchEvent {
+    /// Which ring this is about; a Bye ends the stream of all of them.
+    #[prost(string, tag = "5")]
+    pub ring: ::prost::alloc::string::String,
+    #[prost(oneof = "watch_event::Event", tags = "1, 2, 3, 4, 6")]
+    pub event: ::core::option::Option<watch_event::Event>,
+}
+/// Nested message and enum types in `WatchEvent`.
+pub mod watch_event {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Event {
+        #[prost(message, tag = "1")]
+        Full(super::SnapshotBytes),
+        #[prost(message, tag = "2")]
+        Delta(super::Delta),
+        #[prost(message, tag = "3")]
+        Progress(super::Progress),
+        #[prost(message, tag = "4")]
+        Bye(super::Bye),
+        #[prost(message, tag = "6")]
+        Servers(super::ServerList),
+    }
+}
+/// The changes since the watcher's snapshot: changed sections, and (slot, replica set) pairs. The watcher
+/// rejects a delta unless applying it yields exactly the sections of the full snapshot.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Delta {
+    #[prost(message, optional, tag = "1")]
+    pub base: ::core::option::Option<EpochRef>,
+    /// SHA-256 over the sections of the full snapshot; 32 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub checksum: ::prost::bytes::Bytes,
+    /// The format of the full snapshot, which is also the base's.
+    #[prost(uint32, tag = "4")]
+    pub format: u32,
+    /// The whole new SnapshotHeader. Ring, generation, k and rf are the base's.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub header: ::prost::bytes::Bytes,
+    /// Whole MemberSections that are new or differ, sorted by node id.
+    #[prost(bytes = "bytes", repeated, tag = "6")]
+    pub members: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Node ids of members that are gone, sorted.
+    #[prost(string, repeated, tag = "7")]
+    pub removed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The base's transition has ended: apply its target to the slot table before `slots`.
+    #[prost(bool, tag = "8")]
+    pub settled: bool,
+    /// Slots whose replica set differs from the base's.
+    #[prost(message, optional, tag = "9")]
+    pub slots: ::core::option::Option<SlotPairs>,
+    /// The whole target of the running transition; absent if there is none or it is the base's.
+    #[prost(message, optional, tag = "10")]
+    pub target: ::core::option::Option<SlotPairs>,
+}
+/// (slot, replica set) pairs, sorted by slot, each once.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlotPairs {
+    /// Distance of each slot from the one before; the first from 0.
+    #[prost(uint32, repeated, tag = "1")]
+    pub gaps: ::prost::alloc::vec::Vec<u32>,
+    /// As in SlotSection: rf handles per pair.
+    #[prost(uint32, tag = "2")]
+    pub bits: u32,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub handles: ::prost::bytes::Bytes,
+}
+/// A keepalive, sent every 5 s. `behind_ms` is the time since this server's last contact with a leader. A
+/// lagging server starts a stream with a Progress of epoch 0, which only gives the age of the snapshot
+/// that follows.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Progress {
+    #[prost(uint64, tag = "1")]
+    pub generation: u64,
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "3")]
+    pub behind_ms: u64,
+}
+/// Identifies the sender and lists the control plane's servers. A watcher closes the stream if the cluster is
+/// not its own, or if the generation is lower than that of its snapshot.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ServerList {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The ring's generation at the sender.
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    /// The servers' addresses. Empty from a relay, so that its watchers do not bypass it.
+    #[prost(string, repeated, tag = "3")]
+    pub endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The Raft log index of this list. Within one generation, the list with the higher index is newer.
+    #[prost(uint64, tag = "4")]
+    pub log_index: u64,
+    /// Absent = unchanged.
+    #[prost(message, optional, tag = "5")]
+    pub revocations: ::core::option::Option<Revocations>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Bye {
+    #[prost(enumeration = "bye::Reason", tag = "1")]
+    pub reason: i32,
+    /// Endpoints to try instead; may be empty.
+    #[prost(string, repeated, tag = "2")]
+    pub try_endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How long to wait before reconnecting. The delay differs between watchers, so that they do not all
+    /// reach the other servers at once.
+    #[prost(uint32, tag = "3")]
+    pub retry_after_ms: u32,
+}
+/// Nested message and enum types in `Bye`.
+pub mod bye {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Reason {
+        Unspecified = 0,
+        /// The server is shutting down.
+        Shutdown = 1,
+        /// The server has had no leader for too long.
+        Behind = 2,
+        /// The server does not know the ring.
+        UnknownRing = 3,
+        /// The watcher has an epoch that this server has not reached.
+        Ahead = 4,
+    }
+    impl Reason {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "REASON_UNSPECIFIED",
+                Self::Shutdown => "REASON_SHUTDOWN",
+                Self::Behind => "REASON_BEHIND",
+                Self::UnknownRing => "REASON_UNKNOWN_RING",
+                Self::Ahead => "REASON_AHEAD",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "REASON_UNSPECIFIED" => Some(Self::Unspecified),
+                "REASON_SHUTDOWN" => Some(Self::Shutdown),
+                "REASON_BEHIND" => Some(Self::Behind),
+                "REASON_UNKNOWN_RING" => Some(Self::UnknownRing),
+                "REASON_AHEAD" => Some(Self::Ahead),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportAppliedRequest {
+    #[prost(string, tag = "1")]
+    pub ring: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub watcher: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub applied: ::core::option::Option<EpochRef>,
+    /// From a relay: the number of its watchers at each epoch, including those behind further relays. At
+    /// most 64 entries.
+    #[prost(message, repeated, tag = "4")]
+    pub readers: ::prost::alloc::vec::Vec<EpochCount>,
+    /// Time since the watcher last had confirmation that this epoch is the newest.
+    #[prost(uint64, optional, tag = "5")]
+    pub age_ms: ::core::option::Option<u64>,
+    /// What keeps the watcher from using the ring, for `annulus check`. Servers keep 512 characters.
+    #[prost(string, optional, tag = "6")]
+    pub problem: ::core::option::Option<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportAppliedResponse {
+    /// The server has a different checksum for this epoch, which raises the FORK alarm.
+    #[prost(bool, tag = "1")]
+    pub fork: bool,
+}
+/// Generated client implementations.
+#[cfg(feature = "grpc")]
+pub mod watch_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Streams snapshots to clients. Every server serves it from its applied state.
+    #[derive(Debug, Clone)]
+    pub struct WatchClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl WatchClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> WatchClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> WatchClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            WatchClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        pub async fn watch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::WatchEvent>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/annulus.v1.Watch/Watch");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("annulus.v1.Watch", "Watch"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// A watcher periodically reports the epoch that it has applied.
+        pub async fn report_applied(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportAppliedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportAppliedResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.v1.Watch/ReportApplied",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("annulus.v1.Watch", "ReportApplied"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod watch_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with WatchServer.
+    #[async_trait]
+    pub trait Watch: std::marker::Send + std::marker::Sync + 'static {
+        /// Server streaming response type for the Watch method.
+        type WatchStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::WatchEvent, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        async fn watch(
+            &self,
+            request: tonic::Request<super::WatchRequest>,
+        ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
+        /// A watcher periodically reports the epoch that it has applied.
+        async fn report_applied(
+            &self,
+            request: tonic::Request<super::ReportAppliedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportAppliedResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Streams snapshots to clients. Every server serves it from its applied state.
+    #[derive(Debug)]
+    pub struct WatchServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> WatchServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for WatchServer<T>
+    where
+        T: Watch,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/annulus.v1.Watch/Watch" => {
+                    #[allow(non_camel_case_types)]
+                    struct WatchSvc<T: Watch>(pub Arc<T>);
+                    impl<
+                        T: Watch,
+                    > tonic::server::ServerStreamingService<super::WatchRequest>
+                    for WatchSvc<T> {
+                        type Response = super::WatchEvent;
+                        type ResponseStream = T::WatchStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WatchRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Watch>::watch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WatchSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/annulus.v1.Watch/ReportApplied" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportAppliedSvc<T: Watch>(pub Arc<T>);
+                    impl<
+                        T: Watch,
+                    > tonic::server::UnaryService<super::ReportAppliedRequest>
+                    for ReportAppliedSvc<T> {
+                        type Response = super::ReportAppliedResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportAppliedRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Watch>::report_applied(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportAppliedSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for WatchServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "annulus.v1.Watch";
+    impl<T> tonic::server::NamedService for WatchServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InitClusterRequest {
     #[prost(message, repeated, tag = "1")]
     pub servers: ::prost::alloc::vec::Vec<init_cluster_request::Server>,
@@ -4254,13 +4860,19 @@ pub struct GetSnapshotRequest {
     /// 0 = the newest.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
+    /// A snapshot that the caller has. If the server stores it too, it may respond with a delta from it.
+    #[prost(message, optional, tag = "4")]
+    pub have: ::core::option::Option<EpochRef>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetSnapshotResponse {
     #[prost(message, optional, tag = "1")]
     pub freshness: ::core::option::Option<Freshness>,
+    /// Absent if `delta` is set.
     #[prost(message, optional, tag = "2")]
     pub snapshot: ::core::option::Option<SnapshotBytes>,
+    #[prost(message, optional, tag = "3")]
+    pub delta: ::core::option::Option<Delta>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetDecodedSnapshotRequest {
@@ -10054,612 +10666,6 @@ pub mod admin_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "annulus.v1.Admin";
     impl<T> tonic::server::NamedService for AdminServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct WatchRequest {
-    #[prost(string, tag = "1")]
-    pub ring: ::prost::alloc::string::String,
-    /// The watcher's current snapshot; absent = none. The server sends only newer epochs.
-    #[prost(message, optional, tag = "2")]
-    pub have: ::core::option::Option<EpochRef>,
-    /// The watcher's name for status output, such as program and host. At most 128 bytes.
-    #[prost(string, tag = "3")]
-    pub watcher: ::prost::alloc::string::String,
-    /// More rings on the same stream, at most 64.
-    #[prost(message, repeated, tag = "4")]
-    pub also: ::prost::alloc::vec::Vec<RingWatched>,
-    /// Always send full snapshots, for watchers that cannot apply a delta.
-    #[prost(bool, tag = "5")]
-    pub whole: bool,
-    /// Set after every known server has closed the stream with REASON_BEHIND. A lagging server then keeps
-    /// the stream open for up to a minute, and reports its lag in Progress.
-    #[prost(bool, tag = "6")]
-    pub patient: bool,
-    /// Asks for a ServerList before any other event, and again whenever it changes.
-    #[prost(bool, tag = "7")]
-    pub list_servers: bool,
-    /// The cluster that the reader expects: 16 bytes, or empty if unknown. Other clusters refuse the watch.
-    #[prost(bytes = "bytes", tag = "8")]
-    pub cluster_id: ::prost::bytes::Bytes,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RingWatched {
-    #[prost(string, tag = "1")]
-    pub ring: ::prost::alloc::string::String,
-    /// As in WatchRequest.
-    #[prost(message, optional, tag = "2")]
-    pub have: ::core::option::Option<EpochRef>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WatchEvent {
-    /// Which ring this is about; a Bye ends the stream of all of them.
-    #[prost(string, tag = "5")]
-    pub ring: ::prost::alloc::string::String,
-    #[prost(oneof = "watch_event::Event", tags = "1, 2, 3, 4, 6")]
-    pub event: ::core::option::Option<watch_event::Event>,
-}
-/// Nested message and enum types in `WatchEvent`.
-pub mod watch_event {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Event {
-        #[prost(message, tag = "1")]
-        Full(super::SnapshotBytes),
-        #[prost(message, tag = "2")]
-        Delta(super::Delta),
-        #[prost(message, tag = "3")]
-        Progress(super::Progress),
-        #[prost(message, tag = "4")]
-        Bye(super::Bye),
-        #[prost(message, tag = "6")]
-        Servers(super::ServerList),
-    }
-}
-/// The changes since the watcher's snapshot: changed sections, and (slot, replica set) pairs. The watcher
-/// rejects a delta unless applying it yields exactly the sections of the full snapshot.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Delta {
-    #[prost(message, optional, tag = "1")]
-    pub base: ::core::option::Option<EpochRef>,
-    /// SHA-256 over the sections of the full snapshot; 32 bytes.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub checksum: ::prost::bytes::Bytes,
-    /// The format of the full snapshot, which is also the base's.
-    #[prost(uint32, tag = "4")]
-    pub format: u32,
-    /// The whole new SnapshotHeader. Ring, generation, k and rf are the base's.
-    #[prost(bytes = "bytes", tag = "5")]
-    pub header: ::prost::bytes::Bytes,
-    /// Whole MemberSections that are new or differ, sorted by node id.
-    #[prost(bytes = "bytes", repeated, tag = "6")]
-    pub members: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// Node ids of members that are gone, sorted.
-    #[prost(string, repeated, tag = "7")]
-    pub removed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The base's transition has ended: apply its target to the slot table before `slots`.
-    #[prost(bool, tag = "8")]
-    pub settled: bool,
-    /// Slots whose replica set differs from the base's.
-    #[prost(message, optional, tag = "9")]
-    pub slots: ::core::option::Option<SlotPairs>,
-    /// The whole target of the running transition; absent if there is none or it is the base's.
-    #[prost(message, optional, tag = "10")]
-    pub target: ::core::option::Option<SlotPairs>,
-}
-/// (slot, replica set) pairs, sorted by slot, each once.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SlotPairs {
-    /// Distance of each slot from the one before; the first from 0.
-    #[prost(uint32, repeated, tag = "1")]
-    pub gaps: ::prost::alloc::vec::Vec<u32>,
-    /// As in SlotSection: rf handles per pair.
-    #[prost(uint32, tag = "2")]
-    pub bits: u32,
-    #[prost(bytes = "bytes", tag = "3")]
-    pub handles: ::prost::bytes::Bytes,
-}
-/// A keepalive, sent every 5 s. `behind_ms` is the time since this server's last contact with a leader. A
-/// lagging server starts a stream with a Progress of epoch 0, which only gives the age of the snapshot
-/// that follows.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Progress {
-    #[prost(uint64, tag = "1")]
-    pub generation: u64,
-    #[prost(uint64, tag = "2")]
-    pub epoch: u64,
-    #[prost(uint64, tag = "3")]
-    pub behind_ms: u64,
-}
-/// Identifies the sender and lists the control plane's servers. A watcher closes the stream if the cluster is
-/// not its own, or if the generation is lower than that of its snapshot.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ServerList {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub cluster_id: ::prost::bytes::Bytes,
-    /// The ring's generation at the sender.
-    #[prost(uint64, tag = "2")]
-    pub generation: u64,
-    /// The servers' addresses. Empty from a relay, so that its watchers do not bypass it.
-    #[prost(string, repeated, tag = "3")]
-    pub endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The Raft log index of this list. Within one generation, the list with the higher index is newer.
-    #[prost(uint64, tag = "4")]
-    pub log_index: u64,
-    /// Absent = unchanged.
-    #[prost(message, optional, tag = "5")]
-    pub revocations: ::core::option::Option<Revocations>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Bye {
-    #[prost(enumeration = "bye::Reason", tag = "1")]
-    pub reason: i32,
-    /// Endpoints to try instead; may be empty.
-    #[prost(string, repeated, tag = "2")]
-    pub try_endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// How long to wait before reconnecting. The delay differs between watchers, so that they do not all
-    /// reach the other servers at once.
-    #[prost(uint32, tag = "3")]
-    pub retry_after_ms: u32,
-}
-/// Nested message and enum types in `Bye`.
-pub mod bye {
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
-    #[repr(i32)]
-    pub enum Reason {
-        Unspecified = 0,
-        /// The server is shutting down.
-        Shutdown = 1,
-        /// The server has had no leader for too long.
-        Behind = 2,
-        /// The server does not know the ring.
-        UnknownRing = 3,
-        /// The watcher has an epoch that this server has not reached.
-        Ahead = 4,
-    }
-    impl Reason {
-        /// String value of the enum field names used in the ProtoBuf definition.
-        ///
-        /// The values are not transformed in any way and thus are considered stable
-        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-        pub fn as_str_name(&self) -> &'static str {
-            match self {
-                Self::Unspecified => "REASON_UNSPECIFIED",
-                Self::Shutdown => "REASON_SHUTDOWN",
-                Self::Behind => "REASON_BEHIND",
-                Self::UnknownRing => "REASON_UNKNOWN_RING",
-                Self::Ahead => "REASON_AHEAD",
-            }
-        }
-        /// Creates an enum from field names used in the ProtoBuf definition.
-        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-            match value {
-                "REASON_UNSPECIFIED" => Some(Self::Unspecified),
-                "REASON_SHUTDOWN" => Some(Self::Shutdown),
-                "REASON_BEHIND" => Some(Self::Behind),
-                "REASON_UNKNOWN_RING" => Some(Self::UnknownRing),
-                "REASON_AHEAD" => Some(Self::Ahead),
-                _ => None,
-            }
-        }
-    }
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReportAppliedRequest {
-    #[prost(string, tag = "1")]
-    pub ring: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub watcher: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "3")]
-    pub applied: ::core::option::Option<EpochRef>,
-    /// From a relay: the number of its watchers at each epoch, including those behind further relays. At
-    /// most 64 entries.
-    #[prost(message, repeated, tag = "4")]
-    pub readers: ::prost::alloc::vec::Vec<EpochCount>,
-    /// Time since the watcher last had confirmation that this epoch is the newest.
-    #[prost(uint64, optional, tag = "5")]
-    pub age_ms: ::core::option::Option<u64>,
-    /// What keeps the watcher from using the ring, for `annulus check`. Servers keep 512 characters.
-    #[prost(string, optional, tag = "6")]
-    pub problem: ::core::option::Option<::prost::alloc::string::String>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReportAppliedResponse {
-    /// The server has a different checksum for this epoch, which raises the FORK alarm.
-    #[prost(bool, tag = "1")]
-    pub fork: bool,
-}
-/// Generated client implementations.
-#[cfg(feature = "grpc")]
-pub mod watch_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-        clippy::double_must_use,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// Streams snapshots to clients. Every server serves it from its applied state.
-    #[derive(Debug, Clone)]
-    pub struct WatchClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl WatchClient<tonic::transport::Channel> {
-        /// Attempt to create a new client by connecting to a given endpoint.
-        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
-        where
-            D: TryInto<tonic::transport::Endpoint>,
-            D::Error: Into<StdError>,
-        {
-            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
-            Ok(Self::new(conn))
-        }
-    }
-    impl<T> WatchClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> WatchClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            WatchClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        pub async fn watch(
-            &mut self,
-            request: impl tonic::IntoRequest<super::WatchRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::WatchEvent>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/annulus.v1.Watch/Watch");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("annulus.v1.Watch", "Watch"));
-            self.inner.server_streaming(req, path, codec).await
-        }
-        /// A watcher periodically reports the epoch that it has applied.
-        pub async fn report_applied(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReportAppliedRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReportAppliedResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/annulus.v1.Watch/ReportApplied",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("annulus.v1.Watch", "ReportApplied"));
-            self.inner.unary(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-#[cfg(feature = "grpc")]
-pub mod watch_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-        clippy::double_must_use,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with WatchServer.
-    #[async_trait]
-    pub trait Watch: std::marker::Send + std::marker::Sync + 'static {
-        /// Server streaming response type for the Watch method.
-        type WatchStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::WatchEvent, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
-        async fn watch(
-            &self,
-            request: tonic::Request<super::WatchRequest>,
-        ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
-        /// A watcher periodically reports the epoch that it has applied.
-        async fn report_applied(
-            &self,
-            request: tonic::Request<super::ReportAppliedRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReportAppliedResponse>,
-            tonic::Status,
-        >;
-    }
-    /// Streams snapshots to clients. Every server serves it from its applied state.
-    #[derive(Debug)]
-    pub struct WatchServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> WatchServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for WatchServer<T>
-    where
-        T: Watch,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/annulus.v1.Watch/Watch" => {
-                    #[allow(non_camel_case_types)]
-                    struct WatchSvc<T: Watch>(pub Arc<T>);
-                    impl<
-                        T: Watch,
-                    > tonic::server::ServerStreamingService<super::WatchRequest>
-                    for WatchSvc<T> {
-                        type Response = super::WatchEvent;
-                        type ResponseStream = T::WatchStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::WatchRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Watch>::watch(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = WatchSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/annulus.v1.Watch/ReportApplied" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReportAppliedSvc<T: Watch>(pub Arc<T>);
-                    impl<
-                        T: Watch,
-                    > tonic::server::UnaryService<super::ReportAppliedRequest>
-                    for ReportAppliedSvc<T> {
-                        type Response = super::ReportAppliedResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReportAppliedRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Watch>::report_applied(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReportAppliedSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for WatchServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "annulus.v1.Watch";
-    impl<T> tonic::server::NamedService for WatchServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -1,4 +1,4 @@
-//! The epochs that `GetDecodedSnapshot` has decoded lately, so that a page costs only its own size.
+//! The epochs that were decoded lately, so that a page or a delta needs no decoding of its own.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -37,7 +37,7 @@ pub(super) struct DecodedEpoch {
     /// A response without slots, and without the members' tokens.
     outline: v1::DecodedSnapshot,
     tokens: Vec<Vec<u64>>,
-    snapshot: Snapshot,
+    pub(super) snapshot: Snapshot,
     targets: BTreeMap<Slot, Vec<Handle>>,
 }
 

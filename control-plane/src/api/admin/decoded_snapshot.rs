@@ -7,7 +7,7 @@ use annulus_ring::{Epoch, Generation, RingName};
 use tokio::time::{Instant, sleep};
 use tonic::{Status, metadata::MetadataMap};
 
-use super::{Admin, change::LEADER_CHECK_INTERVAL, ring, unknown_ring};
+use super::{Admin, change::LEADER_CHECK_INTERVAL, stored_snapshot, unknown_ring};
 use crate::api::{check_not_recovering, forwarding::Call, run_blocking, status::ApiError};
 
 const DEFAULT_PAGE_SIZE: u32 = 1_024;
@@ -32,20 +32,10 @@ pub(super) async fn get(
         await_newer(admin, &call, &name, &request).await?;
         call = fresh_call(admin);
     }
-    let stored = v1::GetSnapshotRequest {
-        ring: request.ring,
-        mode: request.mode,
-        epoch: request.epoch,
-    };
-    let v1::GetSnapshotResponse {
-        freshness,
-        snapshot,
-    } = ring::snapshot(admin, &call, stored).await?;
+    let freshness = Some(admin.freshness(&call, request.mode).await?);
+    let snapshot = stored_snapshot::read(admin, &name, request.epoch)?;
     let page = request.first_slot..request.first_slot.saturating_add(page_size);
-    let epoch = admin
-        .decoded
-        .get(name, snapshot.unwrap_or_default())
-        .await?;
+    let epoch = admin.decoded.get(name, snapshot).await?;
     let epoch = epoch.ok_or_else(|| {
         let message =
             "cannot read the stored snapshot; try another server, and report this as a bug";

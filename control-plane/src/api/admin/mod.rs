@@ -33,6 +33,7 @@ mod service;
 mod skipped;
 mod space;
 mod store_checks;
+mod stored_snapshot;
 mod surveys;
 mod task;
 pub(super) mod upgrade;

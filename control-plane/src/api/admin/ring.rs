@@ -11,9 +11,7 @@ use annulus_proto::{
     convert::{self, EpochRef},
     v1::{self, planned_change::Change as Planned},
 };
-use annulus_ring::{
-    Epoch, HashName, NodeId, Replication, RingKind, RingName, Strategy, UnknownKind,
-};
+use annulus_ring::{HashName, NodeId, Replication, RingKind, RingName, Strategy, UnknownKind};
 use tokio::{
     sync::Semaphore,
     time::{Instant, timeout_at},
@@ -26,7 +24,6 @@ use crate::{
     api::{
         ListLimits,
         changes::checked,
-        check_not_recovering,
         forwarding::{Call, Place, forward},
         layout, run_blocking, show,
         status::ApiError,
@@ -373,39 +370,6 @@ pub(super) async fn get(
             forward!(admin, call, leader.get_ring(request), Read)
         }
     }
-}
-
-pub(super) async fn snapshot(
-    admin: &Admin,
-    call: &Call,
-    request: v1::GetSnapshotRequest,
-) -> Result<v1::GetSnapshotResponse, ApiError> {
-    let name = convert::ring_name("ring", &request.ring)?;
-    let freshness = admin.freshness(call, request.mode).await?;
-    check_not_recovering(&admin.context, &name)?;
-    let snapshot = admin.context.node.shared().read(|state, snapshot_store| {
-        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-        let epoch = if request.epoch == 0 {
-            ring.epoch
-        } else {
-            Epoch(request.epoch)
-        };
-        snapshot_store
-            .get(&name, epoch)
-            .ok_or_else(|| ApiError::UnknownEpoch {
-                epoch: epoch.0,
-                oldest: snapshot_store
-                    .epochs(&name)
-                    .first()
-                    .map_or(ring.epoch, |kept| kept.1),
-                newest: ring.epoch,
-                ring: name.clone(),
-            })
-    })?;
-    Ok(v1::GetSnapshotResponse {
-        freshness: Some(freshness),
-        snapshot: Some(snapshot),
-    })
 }
 
 pub(super) async fn epochs(

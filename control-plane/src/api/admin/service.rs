@@ -6,7 +6,7 @@ use tonic::{Request, Response, Status};
 use super::{
     Admin, access, audit, backup, balance, change, cluster, decoded_snapshot, explain, external,
     node, plan, recovery, repartition, request_ids::unless_reused, ring, risk, self_service,
-    servers, task, upgrade, verify,
+    servers, stored_snapshot, task, upgrade, verify,
 };
 use crate::api::forwarding::Call;
 
@@ -91,7 +91,7 @@ service! {
     // name into the commands that errors suggest.
     ring_reads {
         get_ring(GetRingRequest) -> RingStatus = ring::get;
-        get_snapshot(GetSnapshotRequest) -> GetSnapshotResponse = ring::snapshot;
+        get_snapshot(GetSnapshotRequest) -> GetSnapshotResponse = stored_snapshot::get;
         get_decoded_snapshot(GetDecodedSnapshotRequest) -> DecodedSnapshot = decoded_snapshot::get;
         list_epochs(ListEpochsRequest) -> ListEpochsResponse = ring::epochs;
         get_recovery(GetRecoveryRequest) -> RecoveryStatus = recovery::status;
