@@ -16,6 +16,7 @@ mod layout;
 mod lineage;
 mod list_limits;
 mod load;
+pub(crate) mod long_lists;
 mod move_task;
 mod moves;
 pub(crate) mod publish;
@@ -24,6 +25,7 @@ mod reports;
 pub(crate) mod security;
 mod show;
 pub(crate) mod status;
+mod unary;
 
 pub(crate) use availability::AffectedSlots;
 pub(crate) use list_limits::ListLimits;

@@ -33,7 +33,7 @@ use crate::{
     api::{
         admin::{Admin, mover::Mover},
         agent::Link,
-        cluster_id, json, publish, security,
+        cluster_id, json, long_lists, publish, security,
     },
     config::{Config, ConfigError},
     context::{
@@ -426,7 +426,7 @@ async fn serve(context: Arc<Context>, health: Health, transport: Transport) {
         v1::lookup_server::SERVICE_NAME,
         v1::link_server::SERVICE_NAME,
     ];
-    let routes = annulus_proto::grpc::standard(routes, &services, &[]);
+    let routes = annulus_proto::grpc::standard(long_lists::checked(routes), &services, &[]);
     let services = Services {
         grpc: context.gate.routes(routes),
         max_streams: context.config.limits.streams_per_connection.get(),

@@ -242,6 +242,27 @@ async fn a_field_that_is_set_twice_is_refused_at_any_depth() {
 }
 
 #[tokio::test]
+async fn a_list_that_is_too_long_is_refused_before_it_is_decoded() {
+    let (servers, _dir) = cluster(1, |_| {}).await;
+    let refusal = "changes: found 100000, expected at most 100";
+    // A handler would refuse the unknown ring first.
+    let body = json!({"ring": "typo", "changes": vec![json!({}); 100_000]});
+    let reply = call(&servers[0], "Admin/MakePlan", body).await;
+    assert_eq!((reply.status, reply.reason()), (400, "BadField"));
+    assert!(reply.message().contains(refusal), "{reply:?}");
+
+    let request = v1::MakePlanRequest {
+        ring: "typo".to_owned(),
+        changes: vec![v1::PlannedChange::default(); 100_000],
+        ..Default::default()
+    };
+    let mut admin = AdminClient::new(channel(&servers[0].local_addr().to_string()));
+    let status = admin.make_plan(request).await.unwrap_err();
+    assert_eq!(status.code(), tonic::Code::InvalidArgument);
+    assert!(status.message().contains(refusal), "{status:?}");
+}
+
+#[tokio::test]
 async fn an_integer_is_stored_exactly_or_refused() {
     let (servers, _dir) = cluster(1, |_| {}).await;
     let server = &servers[0];

@@ -37,7 +37,7 @@ mod watchers;
 pub use connection::{ConnectionRuntime, Http, Services};
 pub use hub::{Hub, Published};
 pub use listener::{incoming, serve, serve_gated};
-pub use lookup::Lookup;
+pub use lookup::{Lookup, MAX_LOOKUP_KEYS};
 pub use metrics::Metrics;
 pub use shared_body::Shared;
 pub use stream::Watch;

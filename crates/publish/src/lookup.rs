@@ -9,7 +9,7 @@ use tonic::{Code, Request, Response, Status, metadata::MetadataMap};
 use crate::{Refusal, Source, hub::Published};
 
 /// The limit on keys per call.
-const MAX_KEYS: usize = 1_000;
+pub const MAX_LOOKUP_KEYS: usize = 1_000;
 /// The limit on a request's size. It also bounds the keys that are decoded before they are counted.
 pub(crate) const MAX_REQUEST_BYTES: usize = 1 << 20;
 
@@ -80,10 +80,12 @@ impl<S: Source> v1::lookup_server::Lookup for Lookup<S> {
 fn check(request: &v1::LookupRequest) -> Result<RingName, Refusal> {
     let ring = convert::ring_name("ring", &request.ring)?;
     match request.keys.len() + request.binary_keys.len() {
-        1..=MAX_KEYS => Ok(ring),
+        1..=MAX_LOOKUP_KEYS => Ok(ring),
         found => Err(Refusal::Field {
             field: "keys",
-            reason: format!("found {found} in keys and binary_keys, expected 1 to {MAX_KEYS}"),
+            reason: format!(
+                "found {found} in keys and binary_keys, expected 1 to {MAX_LOOKUP_KEYS}"
+            ),
         }),
     }
 }

@@ -45,7 +45,7 @@ pub(super) async fn bootstrap(
 }
 
 fn decode(map: v1::SlotMap) -> Result<SlotMap, Rejection> {
-    let mut rows = Vec::new();
+    let mut rows = Vec::with_capacity(map.rows.len());
     for (position, row) in (1..).zip(map.rows) {
         let line = if row.line == 0 { position } else { row.line };
         let nodes: Result<_, _> = row

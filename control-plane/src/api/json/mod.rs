@@ -6,11 +6,10 @@
 mod body;
 mod browsers;
 mod error;
-mod lossless;
-mod methods;
-mod parse;
 mod reply;
+mod request;
 mod required;
+mod translate;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -30,7 +29,7 @@ use tonic::{Code, Status, service::Routes};
 use tower::ServiceExt as _;
 
 use self::{body::SharedBody, browsers::Guard, error::Error};
-use crate::context::Context;
+use crate::{api::unary, context::Context};
 
 const JSON: &str = "application/json";
 const GZIP: &str = "gzip";
@@ -96,7 +95,7 @@ impl Translator {
                 )
             })??,
         };
-        let json = methods::to_json(method.output(), message).await?;
+        let json = translate::to_json(method.output(), message).await?;
         Ok(json_response(StatusCode::OK, json))
     }
 
@@ -127,10 +126,10 @@ impl Translator {
         let (upload, limits, input) = (Upload::default(), self.limits, method.input());
         head.extensions.insert(upload.clone());
         let message = async move {
-            let translate =
-                |body| methods::from_json(input, body, is_gzip.then_some(limits.request_bytes));
+            let encode =
+                |body| translate::from_json(input, body, is_gzip.then_some(limits.request_bytes));
             let mut body = body.lock().await;
-            upload.receive(&mut body, &limits, translate).await
+            upload.receive(&mut body, &limits, encode).await
         };
         Request::from_parts(head, Body::from_stream(stream::once(message)))
     }
@@ -156,7 +155,7 @@ fn method_of(request: &Request<SharedBody>) -> Result<MethodDescriptor, Error> {
         .uri()
         .path_and_query()
         .map_or("", |target| target.as_str());
-    let Some(method) = methods::find(target) else {
+    let Some(method) = unary::find(target) else {
         let message = format!(
             "{target:?} is not a unary call of annulus.v1.Admin, Lookup or Mover; expected a path such as \
              /annulus.v1.Admin/ListRings, without a query"

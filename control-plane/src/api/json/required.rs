@@ -5,10 +5,19 @@
 
 use std::collections::HashMap;
 
-use prost_reflect::{DynamicMessage, MessageDescriptor, ReflectMessage as _};
+use prost_reflect::MessageDescriptor;
 
-/// The fields of one JSON object by name, and whether each has a value other than `null`.
-pub(super) type Stated = HashMap<String, bool>;
+/// The fields of one JSON object by name.
+pub(super) type Stated = HashMap<String, Statement>;
+
+/// What an object says about a field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Statement {
+    Null,
+    /// A value that protobuf cannot tell from a missing field.
+    Default,
+    Set,
+}
 
 #[derive(Clone, Copy)]
 enum Rule {
@@ -121,7 +130,7 @@ pub(super) fn check_keys(message: &MessageDescriptor, stated: &Stated) -> Result
     for (field, rule, effect) in rules_of(message) {
         let is_missing: bool = match (rule, stated.get(field)) {
             (Rule::OrFlag(_) | Rule::ExplicitIf(_), _)
-            | (_, Some(true))
+            | (_, Some(Statement::Default | Statement::Set))
             | (Rule::NotNull, None) => false,
             (Rule::Explicit | Rule::NotNull, _) => true,
         };
@@ -133,15 +142,16 @@ pub(super) fn check_keys(message: &MessageDescriptor, stated: &Stated) -> Result
 }
 
 /// Checks the rules that depend on a flag's value.
-pub(super) fn check_flags(request: &DynamicMessage, stated: &Stated) -> Result<(), String> {
-    let is_set = |field: &str| request.has_field_by_name(field);
-    for (field, rule, effect) in rules_of(&request.descriptor()) {
+pub(super) fn check_flags(request: &MessageDescriptor, stated: &Stated) -> Result<(), String> {
+    let statement = |field: &str| stated.get(field).copied().unwrap_or(Statement::Null);
+    let is_set = |field: &str| statement(field) == Statement::Set;
+    for (field, rule, effect) in rules_of(request) {
         match rule {
             Rule::OrFlag(flag) if !is_set(field) && !is_set(flag) => {
                 let missing: String = missing(field, effect);
                 return Err(format!("{missing}, or send \"{flag}\": true to do that"));
             }
-            Rule::ExplicitIf(flag) if is_set(flag) && stated.get(field) != Some(&true) => {
+            Rule::ExplicitIf(flag) if is_set(flag) && statement(field) == Statement::Null => {
                 return Err(missing(field, effect));
             }
             _ => {}

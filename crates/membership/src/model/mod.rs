@@ -48,7 +48,7 @@ pub use self::{
     operations::{Chain, Conversion, Coordinates, Cutover, Part, Recovery, Repartition},
     outcome::{Applied, Effect, Outcome},
     pins::{PinKind, Pins},
-    plan::{Plan, PlanId},
+    plan::{MAX_PLAN_CHANGES, Plan, PlanId},
     rejection::{BatchFault, EvidenceFault, LayoutFault, PermitFault, Rejection, TargetFault},
     rings::Rings,
     sidecars::{MAX_INSTANCE_BYTES, Requester, STATE_LOSS_MS, Sidecars, StateLoss},

@@ -1,52 +1,22 @@
-//! The methods that take JSON, and the translation of their messages, both from the protobuf descriptors.
+//! Translates whole requests and responses between JSON and gRPC.
 
-use std::{collections::HashMap, fmt::Display, io::Read as _, sync::LazyLock};
+use std::{collections::HashMap, fmt::Display, io::Read as _};
 
-use annulus_proto::{grpc, v1};
+use annulus_proto::grpc;
 use bytes::Bytes;
 use flate2::read::MultiGzDecoder;
-use prost::Message as _;
-use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
+use prost_reflect::MessageDescriptor;
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
-use super::{error::bad_field, parse::parse, reply::Encoded};
-use crate::{api::status::ApiError, raft};
+use super::{error::bad_field, reply::Encoded, request};
+use crate::{
+    api::{status::ApiError, unary::PREFIX_BYTES},
+    raft,
+};
 
-const SERVICES: [&str; 3] = [
-    v1::admin_server::SERVICE_NAME,
-    v1::lookup_server::SERVICE_NAME,
-    v1::mover_server::SERVICE_NAME,
-];
-/// A gRPC message starts with a compression flag and a 32-bit length.
-const PREFIX_BYTES: usize = 5;
 /// Smaller messages are translated in place, so that a mover's calls never wait behind a large status.
 const LARGE_MESSAGE_BYTES: usize = 16 << 10;
-
-static BY_PATH: LazyLock<HashMap<String, MethodDescriptor>> = LazyLock::new(|| {
-    let pool = DescriptorPool::decode(grpc::DESCRIPTORS).expect("valid descriptors");
-    let mut by_path = HashMap::new();
-    for service in pool
-        .services()
-        .filter(|service| SERVICES.contains(&service.full_name()))
-    {
-        let unary = service
-            .methods()
-            .filter(|method| !method.is_client_streaming() && !method.is_server_streaming());
-        by_path.extend(unary.map(|method| {
-            (
-                format!("/{}/{}", service.full_name(), method.name()),
-                method,
-            )
-        }));
-    }
-    by_path
-});
-
-/// The method at a path such as `/annulus.v1.Admin/JoinNode`.
-pub(super) fn find(path: &str) -> Option<MethodDescriptor> {
-    BY_PATH.get(path).cloned()
-}
 
 /// Translates a request to a gRPC message with its prefix. A body with a `gzip_limit` is compressed, and may expand to
 /// that many bytes.
@@ -61,11 +31,12 @@ pub(super) async fn from_json(
             Some(limit) => decompress(&body, limit)?,
             None => body,
         };
-        let message = parse(&descriptor, &json)
-            .map_err(|problem| bad_field(&problem))?
-            .encode_to_vec();
-        let length = u32::try_from(message.len()).map_err(|error| bad_field(&error.to_string()))?;
-        Ok([&[0][..], &length.to_be_bytes(), &message].concat().into())
+        let mut framed: Vec<u8> = vec![0; PREFIX_BYTES];
+        request::encode(&descriptor, &json, &mut framed).map_err(|problem| bad_field(&problem))?;
+        let length = u32::try_from(framed.len() - PREFIX_BYTES);
+        let length = length.map_err(|error| bad_field(&error.to_string()))?;
+        framed[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
+        Ok(framed.into())
     })
     .await
 }
@@ -106,7 +77,7 @@ fn untranslatable(error: impl Display) -> Status {
     ))
 }
 
-/// Runs large translations one at a time, because a dynamic message takes many times the memory of its encoding.
+/// Runs large translations one at a time, to bound their memory and their share of the processors.
 async fn translate<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
