@@ -1,7 +1,10 @@
 //! Primary rebalancing: balances ownership by weight within fixed replica sets.
 
+mod paths;
+
 use std::collections::{BTreeMap, VecDeque};
 
+use self::paths::Paths;
 use super::{
     Pin, filled, handles, quota, scatter,
     work::{Node, Row, Work, index_by_handle, slot},
@@ -327,19 +330,25 @@ fn even_out(
     for node in part {
         hand_over_directly((*node).into(), member, choices, &mut holds, owned, quota);
     }
+    let mut paths: Option<Paths> = None;
     for node in part.iter().map(|node| usize::from(*node)) {
+        let before = owned[node];
         while owned[node] > quota[node] {
-            let Some(chain) = chain(node, member, choices, &holds, owned, quota) else {
+            let paths = paths.get_or_insert_with(|| Paths::new(member, choices, &holds));
+            let Some(chain) = paths.shortest(node, choices, owned, quota) else {
                 break;
             };
             for (at, to) in chain {
                 if let Some(from) = choices[at].owner.replace(to) {
                     owned[usize::from(from)] -= 1;
+                    paths.give_up(from.into(), at, &choices[at]);
                 }
                 owned[usize::from(to)] += 1;
-                holds[usize::from(to)].push(at);
+                paths.take(to.into(), at, &choices[at]);
             }
-            holds[node].retain(|at| choices[*at].owner.map(usize::from) == Some(node));
+        }
+        if let Some(paths) = paths.as_mut().filter(|_| owned[node] < before) {
+            paths.forget_given_up(node, choices);
         }
     }
 }
@@ -377,57 +386,4 @@ fn hand_over_directly(
         }
     }
     holds[node] = kept;
-}
-
-/// A shortest path of (choice, new owner) handovers from `start` to a node below its quota.
-fn chain(
-    start: usize,
-    member: &[bool],
-    choices: &[Choice],
-    holds: &[Vec<usize>],
-    owned: &[u32],
-    quota: &[u32],
-) -> Option<Vec<(usize, u16)>> {
-    let mut reached: Vec<Option<usize>> = vec![None; owned.len()];
-    let mut queue = VecDeque::from([start]);
-    while let Some(node) = queue.pop_front() {
-        for at in &holds[node] {
-            let choice = &choices[*at];
-            if choice.owner.map(usize::from) != Some(node) {
-                continue;
-            }
-            for to in choice.from.iter().map(|to| usize::from(*to)) {
-                if to == start || !member[to] || reached[to].is_some() {
-                    continue;
-                }
-                reached[to] = Some(*at);
-                if owned[to] < quota[to] {
-                    return Some(trace(start, to, choices, &reached));
-                }
-                queue.push_back(to);
-            }
-        }
-    }
-    None
-}
-
-fn trace(
-    start: usize,
-    target: usize,
-    choices: &[Choice],
-    reached: &[Option<usize>],
-) -> Vec<(usize, u16)> {
-    let mut chain = Vec::new();
-    let mut to = target;
-    while to != start {
-        // The search reached every node except the start through a slot that has an owner, so neither `break`
-        // runs.
-        let Some(at) = reached[to] else { break };
-        let Some(owner) = choices[at].owner else {
-            break;
-        };
-        chain.push((at, to as u16));
-        to = owner.into();
-    }
-    chain
 }
