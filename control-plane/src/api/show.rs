@@ -1,13 +1,14 @@
 //! Builds status responses for operators from the replicated state and the leader's in-memory state.
 
 use std::{
+    cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
 };
 
 use annulus_membership::{
     Change, ChangePhase, ChangeRecord, Feature, Mode, NodeReport, PinKind, Reports, RingState,
-    Spans, TransitionState, condition, external::Task, fold, restart,
+    Spans, TransitionState, condition, external::Task, fold, proven_replicas, restart,
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{Availability, Epoch, Member, NodeId, RingName, Slot, Step, place::Shortfall};
@@ -585,30 +586,29 @@ pub(crate) fn progress(view: &RingView, running: &TransitionState) -> Progress {
     if ring.capabilities().has_movers {
         return move_progress(view);
     }
-    let mut progress = Progress::default();
     let current_report = |node: &NodeId| -> Option<&NodeReport> {
         let report = reports?.node(node)?;
         let member = ring.members.get(node)?;
         (report.incarnation == member.incarnation).then_some(report)
     };
-    for slot in running.target.keys() {
-        let sets = ring.sets(*slot);
-        let source = sets.old.first().and_then(|owner| ring.by_handle(*owner));
-        for incoming in sets.gainers() {
-            progress.copies += 1;
-            let Some(incoming) = ring.by_handle(incoming) else {
-                continue;
-            };
-            let there = current_report(&incoming.node_id);
-            let from = source.and_then(|source| current_report(&source.node_id));
-            progress.copied +=
-                u32::from(running.step > Step::Copying || is_copied(running, there, *slot));
-            progress.verified += u32::from(
-                running.step >= Step::Verified
-                    || is_verified(running, there, from, *slot, &incoming.node_id),
-            );
-        }
-    }
+    let is_counting = matches!(running.step, Step::Copying | Step::CatchingUp);
+    let counted = reports.filter(|_| is_counting);
+    let counted = counted.and_then(|reports| proven_replicas(ring, running, reports));
+    let (proven, copies) = counted.unwrap_or_else(|| {
+        let incoming = |slot: &Slot| ring.sets(*slot).gainers().count();
+        (0, count(running.target.keys().map(incoming).sum()))
+    });
+    let done_in = |step: Step| match running.step.cmp(&step) {
+        Ordering::Less => 0,
+        Ordering::Equal => proven,
+        Ordering::Greater => copies,
+    };
+    let mut progress = Progress {
+        copies,
+        copied: done_in(Step::Copying),
+        verified: done_in(Step::CatchingUp),
+        copied_bytes: 0,
+    };
     if !ring.capabilities().verifies_copies {
         let copies = reports.map(|reports| condition::cache_copies(ring, running, reports));
         (progress.copied, progress.verified) = (copies.unwrap_or_default().copied, 0);
@@ -640,33 +640,6 @@ fn move_progress(view: &RingView) -> Progress {
         copied: copies.min(ring.external.switched + copied),
         verified: ring.external.switched,
         copied_bytes: 0,
-    }
-}
-
-fn is_copied(running: &TransitionState, incoming: Option<&NodeReport>, slot: Slot) -> bool {
-    let replica = incoming.and_then(|report| report.slots.get(&(running.session(), slot)));
-    replica.is_some_and(|replica| replica.copied.is_some())
-}
-
-fn is_verified(
-    running: &TransitionState,
-    incoming: Option<&NodeReport>,
-    source: Option<&NodeReport>,
-    slot: Slot,
-    node: &NodeId,
-) -> bool {
-    let session = running.session();
-    let (Some(incoming), Some(source)) = (incoming, source) else {
-        return false;
-    };
-    let here = incoming
-        .slots
-        .get(&(session, slot))
-        .and_then(|replica| replica.digest.as_ref());
-    let there = source.source_digest(session, slot, node);
-    match (here, there) {
-        (Some(here), Some(there)) => here.cut == there.cut && here.digest == there.digest,
-        _ => false,
     }
 }
 

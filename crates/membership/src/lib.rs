@@ -77,7 +77,10 @@ pub use reconcile::{
     loads,
     outages::{Outage, outages},
     repartition,
-    steps::{self, Next, bootstrap_command, founders, next, next_step, starting, tick_due},
+    steps::{
+        self, Next, bootstrap_command, founders, next, next_step, starting, tally::proven_replicas,
+        tick_due,
+    },
 };
 pub use reports::{
     Digest, Held, MoveProgress, NodeReport, ReplicaProgress, Report, Reports, ServiceReport,

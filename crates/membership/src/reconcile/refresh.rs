@@ -111,6 +111,7 @@ impl Reports {
                 .is_some_and(|record| !record.phase.ended())
         });
         self.assignments.see(state, ring);
+        super::steps::tally::refresh(ring, self);
         self.see_loads(ring, state.wall_ms, now_ms);
     }
 

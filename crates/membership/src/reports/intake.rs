@@ -25,6 +25,7 @@ impl Reports {
         };
         self.refusals.remove(&node);
         self.nodes.insert(node, report);
+        self.tally = None;
     }
 
     /// Records that a control stream closed. The node's reports stay valid, because they were durable.
@@ -83,6 +84,10 @@ impl Reports {
         known.adopted = known.adopted.max(report.adopted);
         // Date each digest by the epoch of its own report, however late that arrives.
         let adopted = report.adopted;
+        if let Some(tally) = &mut self.tally {
+            let slots = report.slots.iter().map(|progress| progress.slot);
+            tally.reported.extend(slots);
+        }
         for slot in report.slots {
             let digest = slot.digest.map(|(cut, digest, records)| Digest {
                 cut,

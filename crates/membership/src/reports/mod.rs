@@ -26,6 +26,7 @@ pub(crate) mod sizes;
 mod stops;
 mod store_probes;
 mod stores;
+pub(crate) mod tally;
 mod warm_up;
 
 use std::collections::BTreeMap;
@@ -106,6 +107,8 @@ pub struct Reports {
     /// The lowest epoch that any member had adopted at the last refresh.
     pub(crate) everyone_adopted: Epoch,
     pub(crate) assignments: Assignments,
+    /// Must be dropped whenever reports on single slots change, other than by [`Self::take`].
+    pub(crate) tally: Option<tally::Tally>,
     pub(crate) probes: Probes,
     pub(crate) pings: pings::Pings,
     pub(crate) problems: problems::Problems,

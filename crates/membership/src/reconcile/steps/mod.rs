@@ -22,6 +22,7 @@ mod repair;
 mod restart;
 mod salvage;
 mod start;
+pub(crate) mod tally;
 mod tidy;
 mod unknown_joiners;
 mod warm_up;

@@ -1,8 +1,10 @@
 //! Builds the evidence for a transition's next step from the nodes' reports, or lists what is missing.
 
+use std::sync::Arc;
+
 use annulus_ring::{Epoch, Handle, NodeId, Position, SessionId, Slot, Step};
 
-use super::{current, unknown_joiners, warm_up};
+use super::{current, tally, unknown_joiners, warm_up};
 use crate::{
     model::{CopyEvidence, Evidence, NodeEvidence, RingState, State, TransitionState},
     reports::{NodeReport, Reports},
@@ -34,7 +36,8 @@ pub(crate) enum Missing {
     Ranges(usize, Proof),
 }
 
-/// The evidence for the next step, or the gaps in it. O(moving slots x rf).
+/// The evidence for the next step, or the gaps in it. O(moving slots x rf), but O(members) while a durable ring
+/// waits for its copies.
 pub(crate) fn gather(
     state: &State,
     ring: &RingState,
@@ -50,7 +53,11 @@ pub(crate) fn gather(
             .filter(|(session, _)| *session == transition.session())
     };
     let hits = |node: &NodeId| session_hits(node).map(|(_, permille)| permille);
-    let barrier = cache::barrier(state, ring, transition, hits);
+    let tally = tally::of(ring, transition, reports);
+    let barrier: Arc<Barrier> = match &tally {
+        Some(tally) => Arc::clone(&tally.barrier),
+        None => Arc::new(cache::barrier(state, ring, transition, hits)),
+    };
     let session = transition.session();
     let mut nodes = Vec::new();
     let mut gaps: Vec<_> = unknown_joiners::gap(ring, transition, reports)
@@ -82,6 +89,12 @@ pub(crate) fn gather(
             hit_permille: hits(node),
             ..report.evidence(node, session)
         });
+    }
+    if let Some(tally) = tally {
+        gaps.extend(tally::gaps(&tally));
+        if !gaps.is_empty() {
+            return Err(gaps);
+        }
     }
     let copies = copies(ring, transition, reports, &barrier, &mut gaps);
     if gaps.is_empty() {
@@ -143,7 +156,7 @@ fn copies(
 type Proven = (Option<Position>, Option<[u8; 32]>);
 
 /// One slot's position and digest, if the owner's and the receiver's reports satisfy `proof`.
-fn prove(
+pub(super) fn prove(
     ring: &RingState,
     transition: &TransitionState,
     slot: Slot,
