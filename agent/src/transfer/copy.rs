@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Duration};
 
 use annulus_ring::{Availability, Epoch, MemberState, Position, SessionId, Slot, Step};
 use annulus_util::Backoff;
-use tokio::time::Instant;
+use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 use tracing::{debug, error, info, warn};
 
 use crate::{
@@ -21,7 +21,10 @@ use crate::{
     guard::NodeView,
     peer::fetch::{FetchError, Progress},
     store::{Copy, DigestAt, Holding, StoreError},
-    transfer::repair::RepairOutcome,
+    transfer::{
+        repair::RepairOutcome,
+        turns::{Phase, Turns},
+    },
     types::sync::wait_until,
 };
 
@@ -42,6 +45,7 @@ const LAG_REPORT_THRESHOLD: u32 = 5;
 
 pub(super) struct IncomingReplica {
     shared: Arc<Shared>,
+    turns: Turns,
     session: SessionId,
     slot: Slot,
     attempt: u32,
@@ -96,6 +100,7 @@ fn leaves_while_down(view: &NodeView, slot: Slot) -> bool {
 impl IncomingReplica {
     pub(super) fn new(
         shared: Arc<Shared>,
+        turns: Turns,
         session: SessionId,
         slot: Slot,
         holding: Option<&Holding>,
@@ -118,6 +123,7 @@ impl IncomingReplica {
         let term = holding.is_none().then(|| shared.guard.view().reign(slot));
         Self {
             shared,
+            turns,
             session,
             slot,
             attempt,
@@ -141,9 +147,19 @@ impl IncomingReplica {
         Copy::Staging(self.session)
     }
 
+    async fn turn(&self, phase: Phase) -> OwnedSemaphorePermit {
+        let owner = self.shared.guard.view().sets(self.slot).owner();
+        self.turns.wait(owner, phase).await
+    }
+
     /// There is one such task per slot, so large futures are boxed and take memory only while they run.
-    pub(super) async fn run(mut self, wake: Arc<tokio::sync::Notify>) {
+    pub(super) async fn run(mut self: Box<Self>, wake: Arc<tokio::sync::Notify>) {
         loop {
+            let turn = if self.complete {
+                Some(self.turn(Phase::CatchUp).await)
+            } else {
+                None
+            };
             let view = self.shared.guard.view();
             let running = view.session() == Some(self.session);
             let step = view.step().filter(|step| running && *step < Step::Switched);
@@ -173,6 +189,7 @@ impl IncomingReplica {
             } else {
                 Box::pin(self.follow(step)).await
             };
+            drop(turn);
             let next = match done {
                 Ok(next) => {
                     self.retry.reset();
@@ -281,6 +298,10 @@ impl IncomingReplica {
                 .await?;
             return Ok(cut);
         }
+        let _turn = self.turn(Phase::Copy).await;
+        if self.term != Some(self.shared.guard.view().reign(slot)) {
+            return Err(FetchError::OwnerGone { slot });
+        }
         if let Some(kept) = self.kept.filter(|_| compares) {
             let seeded = Box::pin(self.seed(kept)).await;
             self.kept = None;
@@ -299,7 +320,7 @@ impl IncomingReplica {
             self.start_next_attempt().await?;
         }
         let pull = self.shared.pull(slot, session, attempt, &mut self.progress);
-        pull.await
+        Box::pin(pull).await
     }
 
     /// Seeds the staging replica from a retained one. Returns the cut, or `None` if that is not possible.

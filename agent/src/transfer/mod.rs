@@ -30,6 +30,7 @@ pub(crate) mod repartition;
 mod resume;
 mod scrub;
 mod tombstones;
+mod turns;
 mod upgrade;
 mod usage;
 mod wake;
@@ -59,6 +60,7 @@ struct Running {
     id: SessionId,
     stop: CancellationToken,
     wakers: wake::Wakers,
+    turns: turns::Turns,
     gains: BTreeMap<Slot, tokio::task::JoinHandle<()>>,
 }
 
@@ -91,6 +93,7 @@ impl Work {
                 id: session,
                 stop,
                 wakers,
+                turns: turns::Turns::new(self.shared.config.copy_limits.streams_per_source.get()),
                 gains: BTreeMap::new(),
             }
         });
@@ -106,11 +109,16 @@ impl Work {
             return;
         }
         let kept = kept.filter(|kept| self.shared.damage.can_seed(slot, *kept));
-        let gain = copy::IncomingReplica::new(self.shared.clone(), session, slot, holding, kept);
+        let (shared, turns) = (self.shared.clone(), running.turns.clone());
+        let gain = Box::new(copy::IncomingReplica::new(
+            shared, turns, session, slot, holding, kept,
+        ));
         let (stop, wake) = (running.stop.clone(), running.wakers.of(slot));
         let task = self.tasks.spawn(async move {
+            // Each move of a future into another would add its size to the task.
+            let run = std::pin::pin!(gain.run(wake));
             // Canceling is safe: a store call in progress finishes on its own thread.
-            let _over = stop.run_until_cancelled(gain.run(wake)).await;
+            let _over = stop.run_until_cancelled(run).await;
         });
         running.gains.insert(slot, task);
     }
