@@ -305,6 +305,13 @@ pub trait RangeStore: Send + Sync + 'static {
     /// [`StoreError::Backend`]. The split took effect either completely or not at all.
     fn split(&self, bits: u8, slot_of: SlotOf) -> Result<(), StoreError>;
 
+    /// A number that changes whenever the result of [`RangeStore::holdings`] or [`RangeStore::watermark`] does. While
+    /// it stays the same, the agent skips its periodic reads of every replica. With `None`, it skips none. Must not
+    /// block.
+    fn revision(&self) -> Option<u64> {
+        None
+    }
+
     /// The total size of the live replicas, or `None` if it is unknown. Plans use it to estimate the size
     /// of a slot. Called about every second, so it must be cheap.
     fn held(&self) -> Option<Held> {

@@ -19,6 +19,7 @@ use tracing::{debug, error, warn};
 use super::repair::queue::RepairQueue;
 use crate::{
     context::{Shared, board::LIVE, read_back::Subject},
+    guard::NodeView,
     peer::fetch::FetchError,
     store::{Copy, StoreError, Watermark},
 };
@@ -46,10 +47,17 @@ pub(crate) async fn maintain_replicas(shared: Arc<Shared>) {
     shared.stop.run_until_cancelled(work).await;
 }
 
+#[derive(Default)]
+struct LastRound {
+    /// Only a gap that persists is repaired, not a reordered write.
+    gaps: BTreeMap<Slot, Watermark>,
+    /// The store's revision and the view, if no replica lagged or had a gap.
+    complete_at: Option<(u64, Arc<NodeView>)>,
+}
+
 async fn repair_rounds(shared: &Arc<Shared>) {
     let mut views = shared.guard.changes();
-    // The gaps seen in the last round. Only a gap that persists is repaired, not a reordered write.
-    let mut seen = BTreeMap::new();
+    let mut seen = LastRound::default();
     let mut repairs = RepairQueue::new(AT_ONCE);
     loop {
         let next_check = Instant::now() + shared.config.tend;
@@ -108,7 +116,7 @@ async fn compare_rounds(shared: &Arc<Shared>) {
 /// Queues the repairs of lagging replicas. Returns false if the replicas could not be inspected.
 async fn repair_round<'a>(
     shared: &'a Arc<Shared>,
-    seen: &mut BTreeMap<Slot, Watermark>,
+    seen: &mut LastRound,
     repairs: &mut RepairQueue<'a>,
 ) -> bool {
     shared
@@ -144,7 +152,7 @@ async fn repair_round<'a>(
 async fn find_lagging(
     shared: &Arc<Shared>,
     requested: &BTreeSet<Slot>,
-    seen: &mut BTreeMap<Slot, Watermark>,
+    seen: &mut LastRound,
 ) -> Result<Vec<(Slot, Option<Position>)>, StoreError> {
     let view = shared.guard.view();
     let Some(own) = view.own.filter(|_| shared.guard.repairs_replicas()) else {
@@ -153,6 +161,13 @@ async fn find_lagging(
     let Some(lookup) = &view.lookup else {
         return Ok(Vec::new());
     };
+    let revision = shared.store.inner().revision();
+    if let Some((at, under)) = &seen.complete_at
+        && revision == Some(*at)
+        && Arc::ptr_eq(under, &view)
+    {
+        return Ok(Vec::new());
+    }
     // Skip the slots that this node owns. Staging replicas have their own tasks.
     let mut slots = annulus_ring::copies::live_slots(lookup.snapshot(), own);
     slots.retain(|slot| {
@@ -179,14 +194,16 @@ async fn find_lagging(
         let base = watermark
             .held
             .is_some_and(|held| held.reign >= view.reign(slot));
-        let stuck = watermark.pending && seen.get(&slot) == Some(&watermark);
+        let stuck = watermark.pending && seen.gaps.get(&slot) == Some(&watermark);
         if !base || stuck || (watermark.pending && requested.contains(&slot)) {
             lagging.push((slot, watermark.held));
         } else if watermark.pending {
             gaps.insert(slot, watermark);
         }
     }
-    *seen = gaps;
+    let is_complete = lagging.is_empty() && gaps.is_empty();
+    let complete_at = revision.filter(|_| is_complete).zip(Some(view));
+    *seen = LastRound { gaps, complete_at };
     Ok(lagging)
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use annulus_ring::{Position, Slot, copies::Held};
+use annulus_ring::{Epoch, Position, Slot, copies::Held};
 use tracing::{debug, error, warn};
 
 use crate::{
@@ -15,15 +15,22 @@ use crate::{
     store::{Copy, RangeStore, StoreError},
 };
 
+/// The store's revision, the epoch of the slots' numbering, and the recorded positions.
+type Reading = (u64, Epoch, Vec<(Slot, Position)>);
+
 /// Keeps the positions current. They are saved with the next mark.
 pub(super) async fn record_positions(shared: &Arc<Shared>) {
     let mut before = Watermarks::new();
+    // Set if the store held all positions, so that the same reading would change nothing.
+    let mut settled: Option<Reading> = None;
     loop {
         // Read before the store, so that old slot numbers are never recorded under a new numbering.
         let view = super::membership_if(shared, EpochGuard::repairs_replicas).await;
         let converted = view.converted;
-        let is_checked = shared.marks.get().store.is_checked;
-        if is_checked {
+        let revision = shared.store.inner().revision();
+        let recorded = shared.marks.get().store.clone();
+        let current = revision.map(|revision| (revision, converted, recorded.recent));
+        if recorded.is_checked && (current.is_none() || current != settled) {
             match shared.store.call(watermarks).await {
                 Ok(now) => {
                     let trust = shared.guard.trust();
@@ -39,6 +46,10 @@ pub(super) async fn record_positions(shared: &Arc<Shared>) {
                         before.clear();
                     }
                     positions.update(&before, &now, awaits_repair);
+                    let is_held = |(slot, at): &(Slot, Position)| now.get(slot) >= Some(at);
+                    settled = revision
+                        .filter(|_| positions.recent.iter().all(is_held))
+                        .map(|revision| (revision, converted, positions.recent.clone()));
                     before = now;
                 }
                 Err(error) => debug!(%error, "cannot read the store's positions"),

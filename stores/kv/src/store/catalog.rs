@@ -1,6 +1,9 @@
 //! The in-memory catalog of replicas (areas), with each one's role and watermark. No I/O.
 
-use std::collections::{BTreeMap, HashMap};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{Arc, OnceLock},
+};
 
 use annulus_agent::{
     digest::{self, RecordHash, Sum},
@@ -259,8 +262,8 @@ pub(super) fn is_collected(collected: Option<Position>, (version, value): Body<'
 #[derive(Clone, Debug, Default)]
 pub(super) struct Catalog {
     pub summary: Summary,
-    /// Boxed, so that a lookup passes through few cache lines.
-    areas: BTreeMap<AreaId, Box<Area>>,
+    /// The writer's catalog and the readers' share each entry until it changes.
+    areas: BTreeMap<AreaId, Arc<Area>>,
     by_copy: HashMap<(Slot, Copy), AreaId>,
     staging: HashMap<Slot, SessionId>,
     /// The replicas that await deletion, each with the row key at which that resumes. It is empty until
@@ -268,11 +271,57 @@ pub(super) struct Catalog {
     pub dropped: BTreeMap<AreaId, Bytes>,
     /// Likewise, the replicas that still have collected tombstones on disk.
     pub unswept: BTreeMap<AreaId, Bytes>,
+    /// Rises whenever a replica's metadata may have changed.
+    revision: u64,
+    /// Computed on first use after a change, so that an idle node's timers cost nothing per replica.
+    totals: OnceLock<Totals>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Totals {
+    live: Size,
+    footprint: u64,
+    /// The replicas that are damaged or have no known digest.
+    unchecked: Vec<AreaId>,
 }
 
 impl Catalog {
+    fn note_change(&mut self) {
+        self.revision += 1;
+        self.totals.take();
+    }
+
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    fn totals(&self) -> &Totals {
+        self.totals.get_or_init(|| {
+            let mut totals = Totals::default();
+            for (id, area) in self.areas() {
+                if area.role == Role::Live {
+                    totals.live.add(1, area.size);
+                }
+                if area.role != Role::Dropped {
+                    totals.footprint += area.size.footprint.max(0) as u64 + AREA_ROW_BYTES;
+                }
+                if area.damaged || !area.running.known {
+                    totals.unchecked.push(id);
+                }
+            }
+            totals
+        })
+    }
+
+    /// The replicas that are damaged or have no known digest, ordered by ID.
+    pub fn unchecked(&self) -> &[AreaId] {
+        &self.totals().unchecked
+    }
+
     /// Inserts or replaces a replica's metadata, and updates the indexes.
-    pub fn put(&mut self, id: AreaId, area: Area) {
+    pub fn put(&mut self, id: AreaId, area: impl Into<Arc<Area>>) {
+        let area: Arc<Area> = area.into();
+        self.note_change();
         if area.unswept && area.role != Role::Dropped {
             self.unswept.entry(id).or_default();
         } else {
@@ -282,7 +331,7 @@ impl Catalog {
         if let Some(known) = self.areas.get_mut(&id)
             && (known.slot, known.role) == (area.slot, area.role)
         {
-            **known = area;
+            *known = area;
             return;
         }
         let former = self
@@ -306,11 +355,12 @@ impl Catalog {
         if area.role == Role::Dropped {
             self.dropped.entry(id).or_default();
         }
-        self.areas.insert(id, Box::new(area));
+        self.areas.insert(id, area);
     }
 
     /// Forgets a replica whose records are all deleted.
     pub fn remove(&mut self, id: AreaId) {
+        self.note_change();
         self.areas.remove(&id);
         self.dropped.remove(&id);
     }
@@ -327,11 +377,17 @@ impl Catalog {
     }
 
     pub fn area(&self, id: AreaId) -> Option<&Area> {
-        self.areas.get(&id).map(Box::as_ref)
+        self.areas.get(&id).map(Arc::as_ref)
+    }
+
+    /// As [`Self::area`], for another catalog.
+    pub fn shared_area(&self, id: AreaId) -> Option<Arc<Area>> {
+        self.areas.get(&id).cloned()
     }
 
     pub fn area_mut(&mut self, id: AreaId) -> Option<&mut Area> {
-        self.areas.get_mut(&id).map(Box::as_mut)
+        self.note_change();
+        self.areas.get_mut(&id).map(Arc::make_mut)
     }
 
     /// Every replica's metadata, ordered by ID.
@@ -366,9 +422,7 @@ impl Catalog {
 
     /// The total size of the live replicas.
     pub fn held(&self) -> Held {
-        let mut size = Size::default();
-        let live = self.areas.values().filter(|area| area.role == Role::Live);
-        live.for_each(|area| size.add(1, area.size));
+        let size = self.totals().live;
         Held {
             bytes: size.bytes.max(0) as u64,
             keys: size.keys.max(0) as u64,
@@ -377,12 +431,7 @@ impl Catalog {
 
     /// An upper estimate of the disk space that the replicas need, without dropped ones.
     pub fn footprint(&self) -> u64 {
-        let kept = self
-            .areas
-            .values()
-            .filter(|area| area.role != Role::Dropped);
-        kept.map(|area| area.size.footprint.max(0) as u64 + AREA_ROW_BYTES)
-            .sum()
+        self.totals().footprint
     }
 
     pub fn holdings(&self) -> Vec<Holding> {
@@ -396,7 +445,7 @@ impl Catalog {
             })
         };
         let mut holdings = Vec::with_capacity(self.areas.len());
-        holdings.extend(self.areas.values().map(Box::as_ref).filter_map(holding));
+        holdings.extend(self.areas.values().map(Arc::as_ref).filter_map(holding));
         holdings
     }
 }
@@ -413,6 +462,26 @@ mod tests {
 
     fn at(reign: u64, seq: u64) -> Position {
         Position::new(Epoch(reign), seq)
+    }
+
+    #[test]
+    fn every_change_of_a_replica_changes_the_revision_and_the_totals() {
+        let (mut catalog, id) = (Catalog::default(), AreaId(1));
+        let mut revisions = Vec::new();
+        let mut figures = |catalog: &Catalog| {
+            revisions.push(catalog.revision());
+            (catalog.held().keys, catalog.unchecked().len())
+        };
+        assert_eq!(figures(&catalog), (0, 0));
+        let mut area = empty(Role::Live);
+        area.size.keys = 2;
+        catalog.put(id, area);
+        assert_eq!(figures(&catalog), (2, 0));
+        catalog.area_mut(id).unwrap().damaged = true;
+        assert_eq!(figures(&catalog), (2, 1));
+        catalog.remove(id);
+        assert_eq!(figures(&catalog), (0, 0));
+        assert!(revisions.is_sorted_by(|earlier, later| earlier < later));
     }
 
     #[test]

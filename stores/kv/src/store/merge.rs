@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::ControlFlow,
+    sync::Arc,
 };
 
 use annulus_agent::store::{Copy, CopyCursor, Record, StoreError, Stray};
@@ -70,7 +71,7 @@ struct Touched {
 pub(super) struct Outcome {
     pub summary: Summary,
     /// The new metadata of each changed replica, or `None` if it was deleted.
-    pub areas: Vec<(AreaId, Option<Area>)>,
+    pub areas: Vec<(AreaId, Option<Arc<Area>>)>,
     /// Entries for the digest undo log, which must be added before the commit.
     pub noted: Vec<Noted>,
     /// Tombstones deleted from disk.
@@ -121,10 +122,10 @@ impl<'a> Batch<'a> {
         let summary = Some(outcome.summary.row());
         self.changes.insert(SUMMARY_KEY.into(), summary);
         for (id, touched) in self.touched {
-            let Some(area) = self.catalog.area(id) else {
+            let Some(area) = self.catalog.shared_area(id) else {
                 continue;
             };
-            let row = rows::area_row(id, area);
+            let row = rows::area_row(id, &area);
             self.changes.insert(rows::area_key(id), Some(row));
             if area.role == Role::Live {
                 outcome.noted.push(Noted {
@@ -134,7 +135,7 @@ impl<'a> Batch<'a> {
                     deltas: touched.deltas,
                 });
             }
-            outcome.areas.push((id, Some(area.clone())));
+            outcome.areas.push((id, Some(area)));
         }
         for id in self.removed {
             self.changes.insert(rows::area_key(id), None);

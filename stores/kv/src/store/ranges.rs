@@ -74,6 +74,10 @@ impl RangeStore for Store {
         Ok(self.shared().catalog().holdings())
     }
 
+    fn revision(&self) -> Option<u64> {
+        Some(self.shared().catalog().revision())
+    }
+
     fn open_live(&self, slots: &[Slot]) -> Result<(), StoreError> {
         let slots = slots.to_vec();
         let order = self.key_hash();

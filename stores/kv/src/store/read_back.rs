@@ -1,6 +1,6 @@
 //! Compares a replica's rows with its running digest, and removes the damage that this finds.
 
-use std::{ops::ControlFlow, sync::atomic::Ordering::Relaxed};
+use std::{collections::BTreeSet, ops::ControlFlow, sync::atomic::Ordering::Relaxed};
 
 use annulus_agent::{
     digest,
@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::{
     Store,
-    catalog::{Area, Size, is_collected},
+    catalog::{Area, AreaId, Size, is_collected},
     merge::Correction,
     rows,
     scan::ReplicaReader,
@@ -59,7 +59,17 @@ impl Store {
     pub(super) fn unchecked_replicas(&self) -> Vec<(Slot, Copy)> {
         let suspects = lock(&self.shared().suspects).clone();
         let (mut damaged, mut unknown) = (Vec::new(), Vec::new());
-        for (id, area) in self.shared().catalog().areas() {
+        let catalog = self.shared().catalog();
+        let ids: BTreeSet<AreaId> = catalog
+            .unchecked()
+            .iter()
+            .chain(&suspects)
+            .copied()
+            .collect();
+        for (id, area) in ids
+            .into_iter()
+            .filter_map(|id| Some((id, catalog.area(id)?)))
+        {
             let replica = area.role.copy().map(|copy| (area.slot, copy));
             if area.damaged || suspects.contains(&id) {
                 damaged.extend(replica);
