@@ -1,6 +1,7 @@
-//! What servers need at the stated limits: 10,000 members, 2^18 slots and 256 rings. The rings are external, with
-//! three replicas in three zones, and the servers compute every placement.
+//! What servers and nodes need at the stated limits: 10,000 members, 2^18 slots and 256 rings. The rings have three
+//! replicas in three zones, and the servers compute every placement. All but those of [`agents`] are external.
 
+mod agents;
 mod epoch;
 mod growth;
 mod rig;
@@ -17,6 +18,9 @@ pub fn measure(report: &mut Report, quick: bool) {
     }
     if report.wants("growth") {
         runtime.block_on(growth::measure(report, quick));
+    }
+    if report.wants("agents") {
+        runtime.block_on(agents::measure(report, quick));
     }
     if report.wants("rings") {
         runtime.block_on(rings::measure(report, quick));
