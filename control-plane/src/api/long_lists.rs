@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use annulus_membership::{MAX_MEMBERS, MAX_PLAN_CHANGES, SLOT_BITS};
 use annulus_proto::MAX_MESSAGE_BYTES;
 use annulus_publish::MAX_LOOKUP_KEYS;
+use annulus_ring::slots::MAX_RF;
 use axum::{body::Body, extract::Request, middleware::map_request};
 use bytes::Bytes;
 use futures::stream;
@@ -25,10 +26,21 @@ const MIN_CHECKED_BYTES: usize = 64 << 10;
 /// The most elements that a request's list can have.
 pub(super) fn limit(field: &FieldDescriptor) -> usize {
     match field.name() {
+        "replicas" => MAX_RF.into(),
+        "nodes" if field.parent_message().name() == "Row" => MAX_RF.into(),
         "changes" => MAX_PLAN_CHANGES,
         "keys" | "binary_keys" => MAX_LOOKUP_KEYS,
         "slots" | "bytes" | "lost" | "empty" | "rows" | "entries" => 1 << SLOT_BITS.end(),
         _ => MAX_MEMBERS,
+    }
+}
+
+/// The most elements that all lists of one field can have together.
+fn total_limit(field: &FieldDescriptor) -> usize {
+    match field.kind() {
+        // A plan's changes each have their own spans, which take little memory.
+        Kind::Message(message) if message.name() != "SlotSpan" => limit(field),
+        _ => usize::from(MAX_RF) << SLOT_BITS.end(),
     }
 }
 
@@ -50,18 +62,23 @@ pub(crate) fn checked(routes: Routes) -> Routes {
 async fn read(descriptor: MessageDescriptor, body: Body) -> Result<Bytes, Status> {
     let body = Limited::new(body, PREFIX_BYTES + MAX_MESSAGE_BYTES);
     let framed = body.collect().await.map_err(Status::from_error)?.to_bytes();
-    if framed.len() >= MIN_CHECKED_BYTES
-        && let Some((field, count)) = find_long(&descriptor, &framed[PREFIX_BYTES..])
-    {
-        let refusal = format!("{}: {}", field.name(), refusal(count, limit(&field)));
-        return Err(ApiError::field("request", refusal).into());
+    if framed.len() >= MIN_CHECKED_BYTES {
+        check(&descriptor, &framed[PREFIX_BYTES..], &mut Totals::new())
+            .map_err(|refusal| ApiError::field("request", refusal))?;
     }
     Ok(framed)
 }
 
-/// Returns a list that is too long, with its length. Malformed bytes are left to the decoder. Packed numbers take at
-/// most eight times their encoding, and are not counted.
-fn find_long(message: &MessageDescriptor, mut unread: &[u8]) -> Option<(FieldDescriptor, usize)> {
+/// The elements so far, by the full name of their field.
+type Totals = BTreeMap<String, usize>;
+
+/// Malformed bytes are left to the decoder. A run of packed numbers counts as one element, because it takes at most
+/// eight times its encoding.
+fn check(
+    message: &MessageDescriptor,
+    mut unread: &[u8],
+    totals: &mut Totals,
+) -> Result<(), String> {
     let mut counts: BTreeMap<u32, usize> = BTreeMap::new();
     while let Ok((number, wire_type)) = decode_key(&mut unread) {
         let value = unread;
@@ -74,16 +91,49 @@ fn find_long(message: &MessageDescriptor, mut unread: &[u8]) -> Option<(FieldDes
         if field.is_list() {
             *counts.entry(number).or_default() += 1;
         }
-        if let (Kind::Message(nested), WireType::LengthDelimited) = (field.kind(), wire_type) {
-            let mut bytes = &value[..value.len() - unread.len()];
-            prost::decode_length_delimiter(&mut bytes).ok()?;
-            if let Some(long) = find_long(&nested, bytes) {
-                return Some(long);
+        let mut bytes = &value[..value.len() - unread.len()];
+        if let (Kind::Message(nested), WireType::LengthDelimited) = (field.kind(), wire_type)
+            && prost::decode_length_delimiter(&mut bytes).is_ok()
+        {
+            check(&nested, bytes, totals)?;
+        }
+    }
+    for (number, count) in counts {
+        let field = message.get_field(number).expect("it was found above");
+        let total = totals.entry(field.full_name().to_owned()).or_default();
+        *total += count;
+        for (found, limit) in [(count, limit(&field)), (*total, total_limit(&field))] {
+            if found > limit {
+                return Err(format!("{}: {}", field.name(), refusal(found, limit)));
             }
         }
     }
-    let mut lists = counts
-        .into_iter()
-        .filter_map(|(number, count)| Some((message.get_field(number)?, count)));
-    lists.find(|(field, count)| *count > limit(field))
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_proto::v1;
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn many_short_lists_count_together() {
+        let input = unary::find("/annulus.v1.Admin/AdoptRing").unwrap().input();
+        let survey = v1::MemberSurvey {
+            entries: vec![Default::default(); 1 << 13],
+            ..Default::default()
+        };
+        let check = |members| {
+            let request = v1::AdoptRingRequest {
+                surveys: vec![survey.clone(); members],
+                ..Default::default()
+            };
+            check(&input, &request.encode_to_vec(), &mut Totals::new())
+        };
+        assert_eq!(check(2), Ok(()));
+        let refusal = "entries: found 270336, expected at most 262144";
+        assert_eq!(check(33).unwrap_err(), refusal);
+    }
 }

@@ -19,6 +19,8 @@ use crate::api::long_lists;
 
 /// Below this, parsing a float cannot turn one integer into another.
 const EXACT_FLOAT_LIMIT: f64 = 1e15;
+/// No number or enum value is longer. A refusal would quote and escape the whole string.
+const MAX_QUOTED_BYTES: usize = 256;
 
 /// Appends the message to `out`, or says what is wrong with the JSON.
 pub(super) fn encode(
@@ -126,7 +128,7 @@ impl FieldValue<'_> {
 
     fn wrong_type<E: Error>(&self, found: Unexpected<'_>) -> E {
         if self.is_list {
-            self.refuse(format_args!("found a {found}, expected a list"))
+            E::custom(format!("found a {found}, expected a list"))
         } else {
             self.refuse(format_args!("found a {found}"))
         }
@@ -221,6 +223,10 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Statement, E> {
+        let is_text = matches!(self.field.kind(), Kind::String | Kind::Bytes) && !self.is_list;
+        if !is_text && (self.is_list || text.len() > MAX_QUOTED_BYTES) {
+            return Err(self.wrong_type(Unexpected::Other("string")));
+        }
         self.scalar(text.into())
     }
 
@@ -303,6 +309,7 @@ mod tests {
             ("[[]]", "changes[0]: found a sequence"),
             ("[7]", "changes[0]: "),
             ("7", "changes: "),
+            (r#""join""#, "changes: found a string, expected a list"),
             (
                 r#"[{"join": {}, "drain": {}}]"#,
                 "changes[0]: 'join' and 'drain' exclude each other",
