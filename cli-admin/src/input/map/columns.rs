@@ -101,7 +101,11 @@ impl Columns {
 pub(super) fn rows(text: &str) -> Result<Vec<slot_map::Row>, String> {
     let all = table::rows(text)?;
     let header = (all.iter().enumerate()).find_map(|(at, row)| Some((at, Columns::named(row)?)));
-    let is_title = |row: &&Row| !first_cell(row).starts_with(|it: char| it.is_ascii_digit());
+    // A negative number is a wrong slot, and must not be skipped.
+    let is_title = |row: &&Row| {
+        let unsigned = first_cell(row).strip_prefix('-').unwrap_or(first_cell(row));
+        !unsigned.starts_with(|first: char| first.is_ascii_digit())
+    };
     let start =
         (header.as_ref()).map_or_else(|| all.iter().take_while(is_title).count(), |(at, _)| *at);
     if header.is_none() {

@@ -92,6 +92,8 @@ fn a_refusal_names_a_cause_only_if_the_cell_shows_it() {
         ("0,a\n1/5/2026,b", true, false),
         ("0,a\n1x,b", false, false),
         ("0,a\n-1,b", false, false),
+        ("-1,a\n0,b", false, false),
+        ("-9223372036854775808,a\n0,b", false, true),
         (
             "token,node\n-9223372036854775808,a\n-3074457345618258603,b",
             false,
