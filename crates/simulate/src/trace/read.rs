@@ -98,13 +98,22 @@ fn find_start<'a>(
     tally: &mut Tally,
 ) -> Result<Option<Start<'a>>, InputError> {
     // Unparsable leading rows are titles only if a header follows. Otherwise they are a log's keys, or bad data.
-    let (mut rows, mut errors) = (Vec::new(), Vec::new());
+    let mut rows: Vec<(u64, Vec<u8>)> = Vec::new();
+    let mut errors: Vec<InputError> = Vec::new();
     while let Some((line, text)) = lines.next_line()? {
         if is_filler(text) {
             tally.totals.empty_lines += 1;
             continue;
         }
         let detected = Columns::detect(text, name, line, raw);
+        // Below more bare keys than a title has lines, a lone `key` is one more request.
+        let is_key = rows.len() > 3
+            && Columns::is_bare_key(text)
+            && rows.iter().all(|(_, above)| Columns::is_bare_key(above));
+        if is_key && matches!(detected, Ok((_, true))) {
+            rows.push((line, text.to_vec()));
+            break;
+        }
         if let Ok((columns, true)) = detected {
             if !rows.is_empty() {
                 progress.note(name, line, "skipped the rows above this header");
