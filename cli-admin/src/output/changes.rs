@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use annulus_ring::{Member, Snapshot, placement};
+use annulus_ring::{Member, Slot, SlotTable, Snapshot, placement};
 use serde::Serialize;
 
 use crate::output::render::Wide;
@@ -72,6 +72,13 @@ pub enum Change {
         /// Whether the member is now down.
         down: bool,
     },
+    /// The slots were split, and no data moved.
+    Doubled {
+        /// The former number of slots.
+        from: usize,
+        /// The new number of slots.
+        to: usize,
+    },
     /// Replica sets changed.
     Lists {
         /// The number of changed slots.
@@ -129,6 +136,9 @@ impl fmt::Display for Change {
                 write!(f, "{node} is down; clients try it last")
             }
             Self::MemberAvailability { node, down: false } => write!(f, "{node} is up again"),
+            Self::Doubled { from, to } => {
+                write!(f, "{from} slots were split into {to}; no data moved")
+            }
             Self::Lists { ranges, owners } => write!(
                 f,
                 "{ranges} slot(s) have a new replica set, {owners} of them a new owner"
@@ -221,8 +231,11 @@ fn lists(old: &Snapshot, new: &Snapshot, changes: &mut Vec<Change>) {
             before.list(change.slot).first() != change.to.first()
         };
         (diff.len(), diff.iter().filter(owner).count())
+    } else if is_doubling(before, table) {
+        let (from, to) = (before.slot_count(), table.slot_count());
+        return changes.push(Change::Doubled { from, to });
     } else {
-        // The slot count changed, so treat every slot as changed.
+        // The keys are in other slots now, so treat every slot as changed.
         let owned = table
             .slots()
             .filter(|slot| !table.list(*slot).is_empty())
@@ -232,6 +245,15 @@ fn lists(old: &Snapshot, new: &Snapshot, changes: &mut Vec<Change>) {
     if ranges > 0 {
         changes.push(Change::Lists { ranges, owners });
     }
+}
+
+/// Whether each slot of `new` is a part of one of `old`, and has its replica set.
+fn is_doubling(old: &SlotTable, new: &SlotTable) -> bool {
+    let Some(shift) = new.bits().checked_sub(old.bits()) else {
+        return false;
+    };
+    new.slots()
+        .all(|slot| new.list(slot) == old.list(Slot(slot.0 >> shift)))
 }
 
 fn transition(old: &Snapshot, new: &Snapshot, changes: &mut Vec<Change>) {
@@ -290,8 +312,7 @@ fn transition(old: &Snapshot, new: &Snapshot, changes: &mut Vec<Change>) {
 mod tests {
     use annulus_ring::{
         Availability, Checksum, ClusterId, Epoch, Generation, Handle, HashName, Incarnation,
-        Layout, List, MemberState, Replication, Slot, SlotChange, SlotTable, Step, Transition,
-        TransitionId, Weight,
+        Layout, List, MemberState, Replication, SlotChange, Step, Transition, TransitionId, Weight,
     };
 
     use super::*;
@@ -355,6 +376,22 @@ mod tests {
 
     fn describe(old: &Snapshot, new: &Snapshot) -> Vec<String> {
         between(old, new).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn a_doubling_is_not_reported_as_a_move() {
+        let (old, mut new) = (snapshot(1), snapshot(2));
+        let before = &old.layout.slots;
+        let mut halves = SlotTable::empty(before.bits() + 1, before.rf());
+        for slot in 0..2 * before.slot_count() as u32 {
+            halves.set(Slot(slot), before.list(Slot(slot / 2)));
+        }
+        new.layout.slots = halves;
+        let described = describe(&old, &new);
+        assert!(
+            matches!(&described[..], [line] if line.ends_with("no data moved")),
+            "{described:?}"
+        );
     }
 
     #[test]
