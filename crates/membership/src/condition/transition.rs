@@ -7,7 +7,7 @@ use annulus_ring::{Handle, NodeId, SessionId, Slot, Step};
 use super::{Code, Condition, Detail, Observed, Since, detail::HandoverDelay};
 use crate::{
     health::{Health, LivenessState, Purpose, fleet::joint_blocker},
-    model::{ChangeId, State, TransitionState},
+    model::{ChangeId, DOWN_MS, State, TransitionState},
     reconcile::{
         single,
         steps::{Gap, Missing, gather, unverified_joiners},
@@ -140,14 +140,21 @@ impl Observed<'_> {
             })
             .map(|source| (source.clone(), self.heard(source)))
             .collect();
+        // A new leader advises nothing about a node that has had no time to connect.
+        let is_new_leader = self
+            .reports
+            .leader_since_ms
+            .is_some_and(|since_ms| self.now_ms.saturating_sub(since_ms) < DOWN_MS);
+        let is_overdue = !is_new_leader || self.reports.node(node).is_some();
         let detail = Detail::AwaitingEvidence {
             missing: gap.what,
             heard: self.heard(node),
             unresponsive_sources,
             lag,
-            stopped,
+            stopped: stopped && is_overdue,
             join: self
                 .abortable_join(transition, node)
+                .filter(|_| is_overdue)
                 .filter(|_| self.health(node).is_some_and(Health::holds_up_its_join)),
         };
         Some(at(detail).with_count(count))
