@@ -320,7 +320,10 @@ const _: () = assert!(
 impl State {
     /// The rules of the committed level.
     pub(crate) fn rules(&self) -> Rules {
-        RULES[self.feature_level.0 as usize - 1]
+        let rules = RULES[self.feature_level.0 as usize - 1];
+        #[cfg(test)]
+        let rules = flips::applied_to(rules);
+        rules
     }
 
     /// The wall-clock time to record for `entry`.
@@ -508,6 +511,9 @@ impl Change {
         }
     }
 }
+
+#[cfg(test)]
+mod flips;
 
 #[cfg(test)]
 mod tests {
