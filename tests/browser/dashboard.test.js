@@ -151,7 +151,7 @@ test('the dashboard', async (t) => {
     cluster.restart('n7', (command) => command.replace('20kB', '100kB'));
     await shows(current, 'Switched');
     await shows(card('Changes'), /Waiting for.*soak/);
-    await cluster.run('node settle users');
+    await cluster.run('change settle users');
     await shows(card('Changes'), /join n7\s*done/);
     await shows(row('n7'), 'active');
     await drawing.locator('.moving').waitFor({ state: 'detached' });

@@ -275,7 +275,7 @@ async fn rolling_upgrade_with_a_rollback_loses_nothing() {
     );
 
     timeline.at_step(CHANGE_TIMEOUT, Step::Switched).await;
-    let _ = cluster.annulus(&["node", "settle", RING]).await.done();
+    let _ = cluster.annulus(&["change", "settle", RING]).await.done();
     cluster.change_is(RING, join, "done").await;
     if raises_level {
         old_binary_is_refused(&mut cluster, &load, old, level, &newer_directory).await;
@@ -464,7 +464,7 @@ async fn old_clients_route_a_token_ring(cluster: &mut Cluster, release: &Path) {
     }
     cluster.registered(ring, &names).await;
     let _ = cluster
-        .annulus(&["ring", "found", ring, "t1", "t2", "t3", "t4"])
+        .annulus(&["ring", "bootstrap", ring, "t1", "t2", "t3", "t4"])
         .await
         .done();
     cluster.adopted(ring).await;

@@ -150,7 +150,7 @@ class FaultTest(unittest.TestCase):
     def end_soak(self, change: str) -> bool:
         """Ends the soak if it has begun. Returns whether the change has ended, and
         the realignment that may follow a removal, which has a soak of its own."""
-        self.ring.run(f"node settle {RING}", [0, 3])
+        self.ring.run(f"change settle {RING}", [0, 3])
         state = self.ring.run(f"change show {RING} {change}")["state"]
         ring = self.ring.show()
         is_moving = ring["transition"] or ring["transitions_left"] is not None

@@ -122,7 +122,7 @@ class LifecycleTest(unittest.TestCase):
         gate.wait()
         self.assertIn(self.ring.status("n4")["owned_ranges"], range(1, len(slots)))
         with ThreadPoolExecutor() as pool:
-            abort = pool.submit(self.ring.run, f"node abort {RING} {change} --detach")
+            abort = pool.submit(self.ring.run, f"change abort {RING} {change} --detach")
             # The command may wait for the rollback, and the rollback for the held hook.
             wait([abort], timeout=1)
             gate.open()
@@ -136,7 +136,7 @@ class LifecycleTest(unittest.TestCase):
         change = self.ring.begin("drain", "n4")
         self.ring.wait_for_soak()
         self.assertNotIn("n4", self.ring.owners())
-        self.ring.run(f"node abort {RING} {change} --detach")
+        self.ring.run(f"change abort {RING} {change} --detach")
         self.ring.finish(change, [1])
         self.ring.run(f"ring set {RING} --soak 1s")
         self.assertTrue(self.ring.owners() == before, "the abort left slots moved")

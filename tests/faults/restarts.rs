@@ -100,7 +100,7 @@ async fn smoke_a_join_survives_a_rolling_restart_of_all_servers_and_nodes() {
         .await;
     let _ = fixture
         .cluster
-        .annulus(&["node", "settle", RING])
+        .annulus(&["change", "settle", RING])
         .await
         .done();
     fixture.cluster.change_is(RING, change, "done").await;

@@ -471,7 +471,7 @@ impl Cluster {
     /// Like [`Self::bootstrap_new_ring`], for a ring that already exists.
     pub async fn bootstrap(&mut self, ring: &str, nodes: &[(&str, &str)]) {
         self.add_nodes(ring, nodes).await;
-        let mut args = vec!["ring", "found", ring];
+        let mut args = vec!["ring", "bootstrap", ring];
         args.extend(nodes.iter().map(|(name, _)| *name));
         let _ = self.annulus(&args).await.done();
         self.adopted(ring).await;

@@ -11,7 +11,7 @@ use annulus_ring::RingName;
 use clap::Subcommand;
 use serde::Serialize;
 
-use super::node::{self, AbortArgs, NodeCommand};
+use super::node::{self, AbortArgs};
 use crate::{
     admin::read_mode,
     exit::{Failure, Result},
@@ -57,9 +57,12 @@ pub enum ChangeCommand {
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         max_wait: Option<Duration>,
     },
-    /// Abort queued or running changes; the same as `node abort`
+    /// Abort queued or running changes, rolling them back if needed
+    ///
+    /// If part of a chain of transitions has ended, a new change reverses it, and this command
+    /// waits for that change. On an external ring, it waits until a mover has ended the running moves.
     Abort(AbortArgs),
-    /// End the soak period now; the same as `node settle`
+    /// End the soak period now: outgoing replicas stop receiving writes
     Settle {
         /// Ring name
         ring: RingName,
@@ -78,8 +81,8 @@ pub async fn run(global: &Global, command: ChangeCommand) -> Result {
         ChangeCommand::Wait { ring, id, max_wait } => {
             wait(global, &admin, ring, id, max_wait).await
         }
-        ChangeCommand::Abort(args) => node::run(global, NodeCommand::Abort(args)).await,
-        ChangeCommand::Settle { ring } => node::run(global, NodeCommand::Settle { ring }).await,
+        ChangeCommand::Abort(args) => node::abort(global, &admin, args).await,
+        ChangeCommand::Settle { ring } => node::settle(global, &admin, ring).await,
     }
 }
 

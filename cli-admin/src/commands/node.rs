@@ -112,16 +112,6 @@ pub enum NodeCommand {
         #[arg(long)]
         accept: bool,
     },
-    /// Abort queued or running changes, rolling them back if needed
-    ///
-    /// If part of a chain of transitions has ended, a new change reverses it, and this command
-    /// waits for that change. On an external ring, it waits until a mover has ended the running moves.
-    Abort(AbortArgs),
-    /// End the soak period now: outgoing replicas stop receiving writes
-    Settle {
-        /// Ring name
-        ring: RingName,
-    },
     /// List a ring's members and registered nodes, with load and skew
     List {
         /// Ring name
@@ -305,7 +295,7 @@ pub struct MaintainArgs {
     pub max_wait: Option<Duration>,
 }
 
-/// `annulus node abort`.
+/// `annulus change abort`.
 #[derive(Debug, Args)]
 pub struct AbortArgs {
     /// Ring name
@@ -353,9 +343,6 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
         NodeCommand::Drain(args) if !args.more.is_empty() => {
             several::drain(global, &admin, &args).await
         }
-        NodeCommand::Abort(args) if !args.more.is_empty() => {
-            several::abort(global, &admin, &args).await
-        }
         NodeCommand::Join(args) => join(global, &admin, args).await,
         NodeCommand::Drain(args) => drain(global, &admin, args).await,
         NodeCommand::Replace(args) => replace(global, &admin, args).await,
@@ -381,9 +368,7 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
         NodeCommand::ConfirmStopped(args) => {
             task::run(global, &admin, args, NodeTask::ConfirmStopped).await
         }
-        NodeCommand::Abort(args) => abort(global, &admin, args).await,
         NodeCommand::External(command) => external::run(global, &admin, command).await,
-        NodeCommand::Settle { ring } => settle(global, &admin, ring).await,
         NodeCommand::List { ring, local } => list(global, &admin, ring, local).await,
         NodeCommand::Show { ring, node, local } => show(global, &admin, ring, node, local).await,
     }
@@ -503,7 +488,10 @@ async fn forget(global: &Global, admin: &AdminClient, ring: RingName, node: Node
     render::print(global.output, &done)
 }
 
-async fn abort(global: &Global, admin: &AdminClient, args: AbortArgs) -> Result {
+pub(super) async fn abort(global: &Global, admin: &AdminClient, args: AbortArgs) -> Result {
+    if !args.more.is_empty() {
+        return several::abort(global, admin, &args).await;
+    }
     let AbortArgs { ring, change, .. } = args;
     let request = v1::AbortChangeRequest {
         request_id: admin.request_id(),
@@ -522,7 +510,7 @@ async fn abort(global: &Global, admin: &AdminClient, args: AbortArgs) -> Result 
     render::print(global.output, &done)
 }
 
-async fn settle(global: &Global, admin: &AdminClient, ring: RingName) -> Result {
+pub(super) async fn settle(global: &Global, admin: &AdminClient, ring: RingName) -> Result {
     let request = v1::SettleRequest {
         request_id: admin.request_id(),
         ring: ring.to_string(),

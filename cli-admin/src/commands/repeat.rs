@@ -19,7 +19,6 @@ use super::{
     Command,
     change::ChangeCommand,
     follow::Done,
-    node::NodeCommand,
     plan::{self, PlanCommand},
     ring::{self, RingCommand},
 };
@@ -57,8 +56,7 @@ const COMMANDS: &[(&str, &[&str])] = &[
     (
         "node",
         &[
-            "join", "drain", "replace", "remove", "weight", "zone", "maintain", "abort", "settle",
-            "forget",
+            "join", "drain", "replace", "remove", "weight", "zone", "maintain", "forget",
         ],
     ),
     ("change", &["abort", "settle"]),
@@ -83,17 +81,6 @@ pub fn add_flag(group: clap::Command) -> clap::Command {
     })
 }
 
-/// The command line's command, in its `node` form if it has two.
-fn command_of(matches: &ArgMatches) -> Option<Command> {
-    Some(match Command::from_arg_matches(matches).ok()? {
-        Command::Change(ChangeCommand::Abort(args)) => Command::Node(NodeCommand::Abort(args)),
-        Command::Change(ChangeCommand::Settle { ring }) => {
-            Command::Node(NodeCommand::Settle { ring })
-        }
-        other => other,
-    })
-}
-
 /// Handles a command that was rejected because it had already been run: says so, or succeeds under
 /// `--if-needed`. Returns any other failure unchanged.
 pub fn resolve<'a>(
@@ -108,9 +95,13 @@ async fn resolve_unboxed(global: &Global, matches: &ArgMatches, failure: Failure
     if failure.conflicts {
         return Err(failure);
     }
-    if let Some(Command::Node(command)) = command_of(matches)
-        && command.names_several()
-    {
+    let command = Command::from_arg_matches(matches).ok();
+    let names_several = match &command {
+        Some(Command::Node(command)) => command.names_several(),
+        Some(Command::Change(ChangeCommand::Abort(args))) => !args.more.is_empty(),
+        _ => false,
+    };
+    if names_several {
         return Err(failure);
     }
     let mut leaf = matches;
@@ -122,7 +113,7 @@ async fn resolve_unboxed(global: &Global, matches: &ArgMatches, failure: Failure
         failure.reason.as_deref(),
         flag(FLAG),
         leaf.try_get_one::<RingName>("ring"),
-        command_of(matches),
+        command,
     ) else {
         return Err(failure);
     };

@@ -52,7 +52,6 @@ pub enum RingCommand {
     )]
     Create(create::CreateArgs),
     /// Make registered nodes the initial members of a ring
-    #[command(visible_alias = "found")]
     #[command(after_help = "Example:\n  annulus ring bootstrap users n1 n2 n3")]
     Bootstrap {
         /// Ring name

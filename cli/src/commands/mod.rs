@@ -270,12 +270,4 @@ mod tests {
         let cli = Cli::parse_from(["annulus", "ring", "pause", "users", "--reason", "x"]);
         assert_eq!(cli.global.reason.as_deref(), Some("x"));
     }
-
-    #[test]
-    fn the_bootstrap_command_has_the_alias_found() {
-        for verb in ["bootstrap", "found"] {
-            assert_parses(&format!("annulus ring {verb} users n1 n2"));
-            assert_parses(&format!("annulus ring create users --{verb}-with n1,n2"));
-        }
-    }
 }

@@ -68,7 +68,7 @@ test(
       const node = ['--node', `n${at + 1}`, '--zone', `z${(at % 3) + 1}`, '--data-dir', place(`n${at + 1}`)];
       start('kv', 'serve', '--ring', 'users', ...node, '--listen', endpoint, '--endpoints', servers.join(','));
     });
-    await must('ring', 'found', 'users', 'n1', 'n2', 'n3');
+    await must('ring', 'bootstrap', 'users', 'n1', 'n2', 'n3');
 
     const directory = place('cache');
     const client = new Client(servers, 'users', { directory });

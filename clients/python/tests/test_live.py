@@ -81,7 +81,7 @@ class Live(unittest.TestCase):
             words = ["--node", "n%d" % at, "--zone", "z%d" % ((at - 1) % 3 + 1)]
             words += ["--listen", endpoint, "--data-dir", place("n%d" % at)]
             self.start("kv", "serve", "--ring", "users", *words, "--endpoints", ",".join(self.servers))
-        self.must("ring", "found", "users", "n1", "n2", "n3")
+        self.must("ring", "bootstrap", "users", "n1", "n2", "n3")
 
         cache = place("cache")
         with Client(self.servers, "users", cache) as client:

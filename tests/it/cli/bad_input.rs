@@ -119,7 +119,7 @@ async fn errors_name_the_unknown_ring_node_or_epoch() {
         .await
         .refused(&["nowhere"]);
     cluster
-        .annulus(&["ring", "found", "nowhere", "n1"])
+        .annulus(&["ring", "bootstrap", "nowhere", "n1"])
         .await
         .refused(&["nowhere"]);
     let unstarted = cluster.annulus(&["node", "join", "known", "n9"]).await;
@@ -285,7 +285,7 @@ async fn a_second_change_is_shown_as_queued_and_runs_after_the_first() {
         .annulus(&["node", "join", "queue", "n5"])
         .await
         .refused(&["n5"]);
-    let _ = cluster.annulus(&["node", "settle", "queue"]).await;
+    let _ = cluster.annulus(&["change", "settle", "queue"]).await;
     cluster.change_is("queue", first, "done").await;
     cluster.change_is("queue", second, "done").await;
 }

@@ -204,7 +204,7 @@ async fn an_abort_waits_until_a_partial_joiner_is_drained() {
     let join = it.cluster.change("join", "shards", "db2").await;
     it.finish(it.work_until("fence").await).await;
     it.work_until("copy").await;
-    let abort = format!("node abort shards {join}");
+    let abort = format!("change abort shards {join}");
     let work = async {
         it.shows("move list shards", "cancel").await;
         it.work().await;
@@ -254,7 +254,7 @@ async fn an_abort_fails_if_a_down_joiner_keeps_its_slots() {
     it.ok("node down shards db2").await;
     let abort_and_follow_advice = async {
         let advice = ["node up shards db2", "node drain shards db2"];
-        it.run(&format!("node abort shards {join}"))
+        it.run(&format!("change abort shards {join}"))
             .await
             .ended_with(1, &["db2 still holds", advice[0], advice[1]]);
         for line in advice {
@@ -283,7 +283,7 @@ async fn a_replacement_whose_new_member_dies_says_how_to_go_on() {
         let remove = "node remove shards db2 --dead --stopped REASON";
         let end_and_follow_advice = async {
             if aborts {
-                let aborted = operator.run("node abort shards 1").await;
+                let aborted = operator.run("change abort shards 1").await;
                 aborted.ended_with(1, &["db2 still holds", remove]);
                 operator.ok(remove).await;
                 return;
@@ -312,7 +312,7 @@ async fn a_lost_joiner_is_aborted_and_forgotten_as_advised() {
     it.work_until("copy").await;
     it.ok("node down shards db2").await;
     it.shows("check", "WARNING move_blocked").await;
-    let abort = it.ok(&format!("node abort shards {join} --detach")).await;
+    let abort = it.ok(&format!("change abort shards {join} --detach")).await;
     assert!(abort.contains("is being aborted"), "{abort}");
     it.shows("status", &format!("change {join} is being aborted"))
         .await;
@@ -327,7 +327,7 @@ async fn a_lost_joiner_is_aborted_and_forgotten_as_advised() {
         cleanup.is_some_and(|line| line.starts_with("  note")),
         "{status}"
     );
-    it.ok(&format!("node abort shards {drain}")).await;
+    it.ok(&format!("change abort shards {drain}")).await;
     it.ok("node forget shards db2").await;
     it.ok("check --strict").await;
 }

@@ -242,7 +242,7 @@ async fn bootstrap_and_join_name_a_disconnected_node() {
     };
     stop(&mut cluster, "n3").await;
     let ran = cluster
-        .annulus(&["ring", "found", "deaf", "n1", "n2", "n3"])
+        .annulus(&["ring", "bootstrap", "deaf", "n1", "n2", "n3"])
         .await;
     let _ = ran.refused(&[
         "node n3 is not connected",
@@ -253,7 +253,7 @@ async fn bootstrap_and_join_name_a_disconnected_node() {
     node.process.start();
     cluster.registered("deaf", &["n3"]).await;
     let _ = cluster
-        .annulus(&["ring", "found", "deaf", "n1", "n2", "n3"])
+        .annulus(&["ring", "bootstrap", "deaf", "n1", "n2", "n3"])
         .await
         .done();
     cluster.adopted("deaf").await;
@@ -270,7 +270,7 @@ async fn bootstrap_and_join_name_a_disconnected_node() {
     // The response to an abort carries the ID of the aborted change.
     let change = answer["change_id"].as_str().expect("a number").to_owned();
     let aborted = cluster
-        .annulus(&["node", "abort", "deaf", &change, "-o", "json"])
+        .annulus(&["change", "abort", "deaf", &change, "-o", "json"])
         .await
         .json();
     assert_eq!(aborted["change_id"], *change, "{aborted}");

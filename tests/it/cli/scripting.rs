@@ -84,9 +84,9 @@ async fn cli_changes_can_be_awaited_and_are_idempotent_with_the_if_needed_flag()
         ("node join r n4 --detach", 0, "change wait r 1"),
         ("change show r 1", 0, "is queued"),
         ("change wait r 1 --max-wait 1ms", 5, "within --max-wait"),
-        ("node abort r 1", 0, "aborted"),
-        ("node abort r 1", 3, "it was aborted (ChangeEnded)"),
-        ("node abort r 1 --if-needed", 0, "already"),
+        ("change abort r 1", 0, "aborted"),
+        ("change abort r 1", 3, "it was aborted (ChangeEnded)"),
+        ("change abort r 1 --if-needed", 0, "already"),
         ("change wait r 1", 1, "aborted"),
         ("change wait r 9", 3, "UnknownChange"),
         ("change wait typo 1", 3, "UnknownRing"),
@@ -96,7 +96,7 @@ async fn cli_changes_can_be_awaited_and_are_idempotent_with_the_if_needed_flag()
         ("change show r 2", 0, "is done"),
         ("node join r n4", 3, "already a member (AlreadyMember)"),
         ("node join r n4 --zone z2 --if-needed", 3, "z1, not z2"),
-        ("node abort r 2 --if-needed", 3, "it completed"),
+        ("change abort r 2 --if-needed", 3, "it completed"),
         // The pause keeps the drain from ending before the next command.
         ("ring pause r --reason test", 0, "paused"),
         ("node drain r n1 --detach", 0, "change 3"),
@@ -114,7 +114,7 @@ async fn cli_changes_can_be_awaited_and_are_idempotent_with_the_if_needed_flag()
         ("node weight r n2 100 --if-needed", 0, "already"),
         ("node zone r n2 z2 --if-needed", 0, "already"),
         ("node maintain r n2 --end --if-needed", 0, "already"),
-        ("node settle r --if-needed", 0, "already"),
+        ("change settle r --if-needed", 0, "already"),
         ("ring replication r --rf 3 --if-needed", 0, "already"),
         ("ring convert r --layout slots --if-needed", 0, "already"),
         ("ring convert r --double --if-needed", 2, "--double"),
@@ -171,10 +171,10 @@ async fn aborting_the_drain_of_a_dead_node_needs_the_accept_flag_and_the_node_ca
     })
     .await;
     // Without `--accept` the abort is refused, both just after n1 disconnects and once it is marked down.
-    expect(&cluster, "node abort r 1", 3, "--accept").await;
+    expect(&cluster, "change abort r 1", 3, "--accept").await;
     kill(&mut cluster, &["n1"]).await;
-    expect(&cluster, "node abort r 1", 3, "--accept").await;
-    expect(&cluster, "node abort r 1 --accept", 0, "aborted").await;
+    expect(&cluster, "change abort r 1", 3, "--accept").await;
+    expect(&cluster, "change abort r 1 --accept", 0, "aborted").await;
 
     cluster.nodes.get_mut("n1").expect("a node").process.start();
     let status = until(STARTUP_TIMEOUT, "n1 to be recovering", || async {

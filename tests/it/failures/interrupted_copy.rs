@@ -225,7 +225,7 @@ async fn a_join_stalls_and_can_be_aborted_when_the_joining_node_loses_its_disk()
     let id = join.to_string();
     let _ = fixture
         .cluster
-        .annulus(&["node", "abort", RING, &id])
+        .annulus(&["change", "abort", RING, &id])
         .await
         .done();
     fixture.cluster.change_is(RING, join, "aborted").await;

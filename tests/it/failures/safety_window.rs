@@ -91,7 +91,7 @@ async fn founded() -> Cluster {
     let create = [&create[..], &["--safety-window", "5s"]].concat();
     let _ = cluster.annulus(&create).await.done();
     cluster.add_nodes(RING, &NODES).await;
-    let found = ["ring", "found", RING, "n1", "n2", "n3", "n4"];
+    let found = ["ring", "bootstrap", RING, "n1", "n2", "n3", "n4"];
     let _ = cluster.annulus(&found).await.done();
     cluster.adopted(RING).await;
     cluster

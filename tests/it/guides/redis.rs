@@ -95,7 +95,7 @@ async fn existing_redis_servers_form_a_cache_ring_and_keep_their_keys_through_a_
     let _ = cluster.annulus(&[&create[..], &more].concat()).await.done();
     cluster.registered(RING, &["n1", "n2", "n3"]).await;
     let _ = cluster
-        .annulus(&["ring", "found", RING, "n1", "n2"])
+        .annulus(&["ring", "bootstrap", RING, "n1", "n2"])
         .await
         .done();
     cluster.adopted(RING).await;

@@ -225,7 +225,7 @@ async fn status_and_check_show_node_load_a_lagging_watcher_and_a_stuck_change() 
 
     // The rollback waits for the incoming replica n4, so freezing n4 makes the change stuck.
     cluster.nodes["n4"].process.pause();
-    let _ = run(&cluster, "node abort r 1").await.done();
+    let _ = run(&cluster, "change abort r 1").await.done();
     shows(&cluster, check, 0, &["change_stuck", "n4"]).await;
     let _ = run(&cluster, "ring pause r --reason test").await.done();
     shows(&cluster, check, 0, &["`annulus ring resume r`"]).await;

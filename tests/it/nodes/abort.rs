@@ -43,7 +43,7 @@ async fn start() -> LoadedCluster {
     cluster
         .registered(RING, &["n1", "n2", "n3", "n4", "n5"])
         .await;
-    let found = ["ring", "found", RING, "n1", "n2", "n3"];
+    let found = ["ring", "bootstrap", RING, "n1", "n2", "n3"];
     let _ = cluster.annulus(&found).await.done();
     cluster.adopted(RING).await;
     let plan = Plan {
@@ -60,7 +60,7 @@ async fn abort(fixture: &LoadedCluster, change: u64) {
     let id = change.to_string();
     let _ = fixture
         .cluster
-        .annulus(&["node", "abort", RING, &id])
+        .annulus(&["change", "abort", RING, &id])
         .await
         .done();
     fixture.cluster.change_is(RING, change, "aborted").await;
@@ -80,7 +80,7 @@ async fn wait_until_idle(fixture: &LoadedCluster) {
 async fn settle(fixture: &LoadedCluster) {
     let _ = fixture
         .cluster
-        .annulus(&["node", "settle", RING])
+        .annulus(&["change", "settle", RING])
         .await
         .done();
     wait_until_idle(fixture).await;

@@ -188,14 +188,14 @@ async fn the_printed_abort_undoes_a_join_of_several_nodes_during_the_soak() {
         let ran = run(&cluster, line).await;
         ran.refused(&["earlier: change 2 (join n5, running), requested by"]);
     }
-    let _ = run(&cluster, "node abort r 2 1").await.done();
+    let _ = run(&cluster, "change abort r 2 1").await.done();
     for change in [1, 2] {
         cluster.change_is("r", change, "aborted").await;
     }
-    for line in ["node abort r 2 1", "change abort r 2 1", "change abort r 1"] {
+    for line in ["change abort r 2 1", "change abort r 1"] {
         let _ = run(&cluster, &format!("{line} --if-needed")).await.done();
     }
-    for line in ["node settle r", "change settle r"] {
+    for line in ["change settle r", "change settle r"] {
         run(&cluster, line).await.refused(&["NothingToSettle"]);
     }
 }

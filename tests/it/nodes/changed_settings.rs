@@ -125,7 +125,7 @@ async fn a_node_may_restart_with_a_new_address_but_not_a_new_zone_or_weight() {
         });
     }
     cluster.registered(RING, &["n1", "n4"]).await;
-    let found = ["ring", "found", RING, "n1", "n2", "n3"];
+    let found = ["ring", "bootstrap", RING, "n1", "n2", "n3"];
     let _ = cluster.annulus(&found).await.done();
     cluster.adopted(RING).await;
     let timeline = Timeline::watch(&cluster, RING, 1).await;

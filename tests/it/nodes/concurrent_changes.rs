@@ -107,7 +107,7 @@ async fn concurrent_changes_are_answered_promptly_and_accepted_ones_survive_a_le
             .map(|(name, _)| *name)
             .collect();
         cluster.registered(case.ring, &names).await;
-        let mut found = vec!["ring", "found", case.ring];
+        let mut found = vec!["ring", "bootstrap", case.ring];
         found.extend(&names[..case.initial.len()]);
         let _ = cluster.annulus(&found).await.done();
         let timeline = Timeline::watch(&cluster, case.ring, 1).await;

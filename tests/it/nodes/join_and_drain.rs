@@ -112,7 +112,7 @@ impl Rebalance {
         }
         let names: Vec<&str> = nodes.iter().map(|(name, _)| *name).collect();
         cluster.registered(RING, &names).await;
-        let mut found = vec!["ring", "found", RING];
+        let mut found = vec!["ring", "bootstrap", RING];
         found.extend(&names[..6]);
         let _ = cluster.annulus(&found).await.done();
         cluster.adopted(RING).await;

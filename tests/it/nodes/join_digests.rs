@@ -254,7 +254,7 @@ async fn a_copy_is_verified_only_when_every_slot_has_a_matching_digest() {
         })
         .await;
     let _ = cluster
-        .annulus(&["node", "abort", RING, &change.to_string()])
+        .annulus(&["change", "abort", RING, &change.to_string()])
         .await
         .done();
     cluster.change_is(RING, change, "aborted").await;

@@ -173,7 +173,7 @@ async fn a_node_that_only_claims_to_have_copied_never_becomes_active() {
 
     // The stuck join can be aborted, which leaves the replica sets unchanged (ABORT-CLEAN).
     let _ = cluster
-        .annulus(&["node", "abort", "lies", &change.to_string()])
+        .annulus(&["change", "abort", "lies", &change.to_string()])
         .await
         .done();
     cluster.change_is("lies", change, "aborted").await;
@@ -239,9 +239,17 @@ async fn invalid_membership_commands_are_rejected_and_change_nothing() {
         &["n1", "is already a member"],
     )
     .await;
-    refused(&["node", "settle", "moves"], &["settle"]).await;
-    refused(&["node", "abort", "moves", "77"], &["change 77 is unknown"]).await;
-    refused(&["ring", "found", "moves", "n4"], &["already bootstrapped"]).await;
+    refused(&["change", "settle", "moves"], &["settle"]).await;
+    refused(
+        &["change", "abort", "moves", "77"],
+        &["change 77 is unknown"],
+    )
+    .await;
+    refused(
+        &["ring", "bootstrap", "moves", "n4"],
+        &["already bootstrapped"],
+    )
+    .await;
     refused(&["ring", "create", "moves"], &["exists"]).await;
 
     cluster.run_change("join", "moves", "n4").await;
@@ -251,7 +259,7 @@ async fn invalid_membership_commands_are_rejected_and_change_nothing() {
         .await
         .refused(&["n1"]);
     cluster
-        .annulus(&["node", "abort", "moves", "1"])
+        .annulus(&["change", "abort", "moves", "1"])
         .await
         .refused(&["change 1 has already ended"]);
 }

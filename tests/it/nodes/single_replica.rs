@@ -77,7 +77,7 @@ async fn a_rollback_keeps_the_writes_since_the_switch() {
     })
     .await;
     let _ = cluster
-        .annulus(&["node", "abort", RING, &join.to_string()])
+        .annulus(&["change", "abort", RING, &join.to_string()])
         .await
         .done();
     cluster.change_is(RING, join, "aborted").await;

@@ -33,7 +33,7 @@ async fn doubling_the_slot_count_under_load_loses_no_write() {
         });
     }
     cluster.registered(RING, &["n1", "n2", "n3", "n4"]).await;
-    let found = ["ring", "found", RING, "n1", "n2", "n3"];
+    let found = ["ring", "bootstrap", RING, "n1", "n2", "n3"];
     let _ = cluster.annulus(&found).await.done();
     cluster.adopted(RING).await;
     let timeline = Timeline::watch(&cluster, RING, 2).await;

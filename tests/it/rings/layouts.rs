@@ -56,7 +56,11 @@ impl Scenario {
         let names: Vec<&str> = nodes.iter().map(|(name, ..)| *name).collect();
         cluster.registered(RING, &names).await;
         let initial = names[..initial].join(" ");
-        run(&cluster, &format!("ring found {RING} {initial} --accept")).await;
+        run(
+            &cluster,
+            &format!("ring bootstrap {RING} {initial} --accept"),
+        )
+        .await;
         cluster.adopted(RING).await;
         let timeline = Timeline::watch(&cluster, RING, 1).await;
         Self { cluster, timeline }
@@ -319,7 +323,7 @@ async fn convert_under_load(bits: u8, conversions: &[(&str, Strategy)]) {
         assert!(first.sets(slot).gainers().count() <= 1, "slot {slot}");
     }
     let first = first.transition.as_ref().expect("it is running").id;
-    run(cluster, &format!("node settle {RING}")).await;
+    run(cluster, &format!("change settle {RING}")).await;
     let second = timeline
         .until(
             CHAIN_TIMEOUT,
@@ -332,7 +336,7 @@ async fn convert_under_load(bits: u8, conversions: &[(&str, Strategy)]) {
         .await;
     assert_ne!(replica_sets(&second), original);
     writes_at(&second).await;
-    run(cluster, &format!("node abort {RING} {change} --detach")).await;
+    run(cluster, &format!("change abort {RING} {change} --detach")).await;
     let restored = scenario.finish(Strategy::Slots).await;
     cluster.change_is(RING, change, "aborted").await;
     assert_eq!(replica_sets(&restored), original);

@@ -55,7 +55,13 @@ async fn a_node_with_weight_zero_holds_nothing_and_invalid_weights_are_rejected(
         .await;
     // A ring cannot be bootstrapped if every weight is 0.
     let all_zero = [
-        "ring", "found", "weights", "zero-1", "zero-2", "zero-3", "--accept",
+        "ring",
+        "bootstrap",
+        "weights",
+        "zero-1",
+        "zero-2",
+        "zero-3",
+        "--accept",
     ];
     cluster
         .annulus(&all_zero)
@@ -86,7 +92,7 @@ async fn a_node_with_weight_zero_holds_nothing_and_invalid_weights_are_rejected(
         .add_nodes("weights", &[("n1", "z1"), ("n2", "z2"), ("n3", "z3")])
         .await;
     let _ = cluster
-        .annulus(&["ring", "found", "weights", "n1", "n2", "n3", "zero-1"])
+        .annulus(&["ring", "bootstrap", "weights", "n1", "n2", "n3", "zero-1"])
         .await
         .done();
     cluster.adopted("weights").await;
@@ -153,7 +159,7 @@ async fn uneven_zones_hold_one_replica_each_and_status_names_nodes_that_hold_eve
     }
     let names = nodes.map(|(name, _, _)| name);
     cluster.registered("uneven", &names).await;
-    let mut found = vec!["ring", "found", "uneven"];
+    let mut found = vec!["ring", "bootstrap", "uneven"];
     found.extend(names);
     let _ = cluster.annulus(&found).await.done();
     let dump = cluster
@@ -179,7 +185,7 @@ async fn a_single_zone_ring_needs_the_accept_flag_and_status_warns_about_zone_sp
     cluster
         .add_nodes("flat", &[("a", "z1"), ("b", "z1"), ("c", "z1")])
         .await;
-    let found = ["ring", "found", "flat", "a", "b", "c"];
+    let found = ["ring", "bootstrap", "flat", "a", "b", "c"];
     cluster
         .annulus(&found)
         .await
@@ -248,7 +254,7 @@ async fn json_output_loses_no_precision_in_parsers_that_use_floats() {
         .add_nodes("doubles", &[("a", "z1"), ("b", "z2"), ("c", "z3")])
         .await;
     let _ = cluster
-        .annulus(&["ring", "found", "doubles", "a", "b", "c"])
+        .annulus(&["ring", "bootstrap", "doubles", "a", "b", "c"])
         .await
         .done();
     let commands: [&[&str]; 6] = [

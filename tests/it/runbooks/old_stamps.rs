@@ -16,7 +16,7 @@ async fn a_client_with_an_old_epoch_can_write_during_and_after_ring_recovery() {
     site.cluster
         .add_nodes(RING, &[("n1", "z1"), ("n2", "z2"), ("n3", "z3")])
         .await;
-    site.execute("ring found orders n1 n2 n3").await;
+    site.execute("ring bootstrap orders n1 n2 n3").await;
     site.cluster.adopted(RING).await;
     let old = site.cluster.client(RING).await.held().expect("a snapshot");
     let node = KvClient::connect(format!("http://{}", site.cluster.node_endpoint("n1")))

@@ -112,7 +112,7 @@ impl Deployment {
         }
         cluster.registered(RING, &NODES).await;
         let _ = cluster
-            .annulus(&[["ring", "found", RING], NODES].concat())
+            .annulus(&[["ring", "bootstrap", RING], NODES].concat())
             .await
             .done();
         cluster.adopted(RING).await;

@@ -190,7 +190,7 @@ impl Operator {
                         acked.ring(ring);
                     }
                 } else if let Some(change) = open.take() {
-                    let ran = run(&["node", "abort", "base", &change.to_string()]).await;
+                    let ran = run(&["change", "abort", "base", &change.to_string()]).await;
                     if ran.code == 0 {
                         acked.change(change, "abort");
                     }

@@ -80,7 +80,7 @@ async fn run_change(fixture: &mut LoadedCluster, kind: &str, steps: &[Step]) {
     }
     fixture.cluster.leader().await;
     until(STARTUP_TIMEOUT, "the soak to be settled", || async {
-        let settled = fixture.cluster.annulus(&["node", "settle", RING]).await;
+        let settled = fixture.cluster.annulus(&["change", "settle", RING]).await;
         (settled.code == 0).then_some(()).ok_or(settled.stderr)
     })
     .await;

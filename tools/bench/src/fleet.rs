@@ -236,7 +236,7 @@ impl Fleet {
         cluster.add_nodes(RING, &nodes).await;
         let term = raft_term(&cluster).await;
         let (start, cpu) = (Instant::now(), nodes_cpu(&cluster));
-        let mut found = vec!["ring", "found", RING];
+        let mut found = vec!["ring", "bootstrap", RING];
         found.extend(names.iter().map(String::as_str));
         let _ = cluster.annulus(&found).await.done();
         let asked = Instant::now();

@@ -1,4 +1,4 @@
-//! `annulus node join`, `drain` and `abort` with several names or changes.
+//! `annulus node join`, `node drain` and `change abort` with several names or changes.
 
 use crate::output::views::ChangeKind;
 use crate::output::views::ChangeState;
@@ -65,13 +65,12 @@ impl Args for IfNeeded {
 }
 
 impl NodeCommand {
-    /// Whether this names several nodes or changes. Such a command recognizes a repetition by itself.
+    /// Whether this names several nodes. Such a command recognizes a repetition by itself.
     pub fn names_several(&self) -> bool {
         match self {
             Self::Join(JoinArgs { more, .. }) | Self::Drain(DrainArgs { more, .. }) => {
                 !more.is_empty()
             }
-            Self::Abort(args) => !args.more.is_empty(),
             _ => false,
         }
     }

@@ -10,6 +10,7 @@ use annulus_ring::NodeId;
 use crate::{
     commands::{
         Command,
+        change::ChangeCommand,
         node::{AbortArgs, DrainArgs, MaintainArgs, NodeCommand, RemoveArgs, ReplaceArgs},
         plan::PlanCommand,
         ring::{
@@ -37,6 +38,7 @@ pub(super) fn compare(command: &Command, reason: &str, view: &RingView) -> Optio
     match (command, reason) {
         (Command::Ring(command), _) => ring(command, reason, view),
         (Command::Node(command), _) => node(command, reason, view),
+        (Command::Change(command), _) => change(command, reason, view),
         (Command::Zone(ZoneCommand::Drain { zone, .. }), "UnknownZone") => {
             let change = changes(view).find(|change| {
                 change.kind == ChangeKind::DrainZone && change.about == zone.as_str()
@@ -176,12 +178,18 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
         (NodeCommand::Maintain(MaintainArgs { node, .. }), "NotMaintained") => {
             same(format!("already ended: {node} is not in maintenance"), None)
         }
-        (NodeCommand::Settle { .. }, "NothingToSettle")
+        _ => None,
+    }
+}
+
+fn change(command: &ChangeCommand, reason: &str, view: &RingView) -> Option<Repeat> {
+    match (command, reason) {
+        (ChangeCommand::Settle { .. }, "NothingToSettle")
             if view.change_transition().is_none() && !changes(view).any(ChangeView::is_open) =>
         {
             same("nothing to settle: every change has already ended", None)
         }
-        (NodeCommand::Abort(AbortArgs { change, .. }), "ChangeEnded") => {
+        (ChangeCommand::Abort(AbortArgs { change, .. }), "ChangeEnded") => {
             match view.change(*change)?.state {
                 ChangeState::Done => Some(Repeat::Differs(format!(
                     "change {change} has already ended: it completed, so only a new change can reverse it"

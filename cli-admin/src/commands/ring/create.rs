@@ -111,7 +111,6 @@ pub struct CreateArgs {
     /// Also bootstrap the ring with these registered nodes
     #[arg(
         long = "bootstrap-with",
-        visible_alias = "found-with",
         value_name = "NODE,..",
         value_delimiter = ',',
         value_parser = trimmed::<NodeId>

@@ -54,7 +54,7 @@ async fn the_switch_waits_until_the_new_replica_set_has_every_acknowledged_write
     }
     cluster.registered(RING, &["n1", "n2", "n3", "n4"]).await;
     let _ = cluster
-        .annulus(&["ring", "found", RING, "n1", "n2", "n3"])
+        .annulus(&["ring", "bootstrap", RING, "n1", "n2", "n3"])
         .await
         .done();
     cluster.adopted(RING).await;

@@ -45,7 +45,7 @@ async fn costs(binary: &Path, size: usize) -> Vec<(&'static str, Cost)> {
         .registered(RING, &[&names[..], &["spare"]].concat())
         .await;
     let _ = cluster
-        .annulus(&[&["ring", "found", RING], &names[..]].concat())
+        .annulus(&[&["ring", "bootstrap", RING], &names[..]].concat())
         .await
         .done();
     cluster.adopted(RING).await;

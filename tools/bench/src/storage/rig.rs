@@ -78,7 +78,7 @@ impl Rig {
         for name in members {
             start_node(&mut cluster, build.is_baseline, name, configure).await;
         }
-        let bootstrap = [&["ring", "found", RING][..], members].concat();
+        let bootstrap = [&["ring", "bootstrap", RING][..], members].concat();
         let _ = cluster.annulus(&bootstrap).await.done();
         cluster.adopted(RING).await;
         let defaults = KvClientConfig::default();

@@ -299,7 +299,7 @@ fn command(action: &Action) -> String {
             Err(_) => format!("node maintain {node} --end"),
         },
         "forget_node" => format!("node forget {node}"),
-        "settle_transition" => "node settle".to_owned(),
+        "settle_transition" => "change settle".to_owned(),
         "drop_plan" => format!("plan drop {}", value("plan_id")),
         "restore_identity" => format!("access restore {}", value("identity")),
         "add_server" => format!("cluster add {id}={endpoint}"),
