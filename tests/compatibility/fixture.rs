@@ -12,7 +12,7 @@ use annulus_tests::{
     command::{self, CommandOutput},
     ports,
     process::Process,
-    wait::{until, until_true},
+    wait::until,
 };
 use flate2::read::GzDecoder;
 use serde_json::{Map, Value, json};
@@ -52,16 +52,6 @@ pub fn text(value: &Value) -> &str {
     value
         .as_str()
         .unwrap_or_else(|| panic!("expected a string, found {value}"))
-}
-
-/// Runs `annulus kv downgrade`, and returns whether it had to convert the directory.
-pub async fn downgrade(dir: &Path) -> bool {
-    let dir = dir.display().to_string();
-    let args = ["kv", "downgrade", "--data-dir", dir.as_str(), "-o", "json"];
-    let report = command::run(Path::new(crate::BINARY), &[], &args)
-        .await
-        .json();
-    report["converted"].as_bool().expect("a boolean")
 }
 
 /// An unpacked fixture and the processes of the binary under test that run on it.
@@ -140,28 +130,6 @@ impl Fixture {
     pub fn start_kv_nodes(&mut self) {
         for name in self.node_names() {
             self.start_node(self.node("kv", &name));
-        }
-    }
-
-    /// Converts every recorded `kv` node's directory to the current format and back. The server must not
-    /// be running, so that the directories keep their recorded state.
-    pub async fn convert_and_downgrade(&self) {
-        for name in self.node_names() {
-            let dir = self.dir.path().join(&name);
-            assert!(!downgrade(&dir).await, "{name} was recorded converted");
-            let mut node = self.node("kv", &name);
-            node.start();
-            until_true(STARTUP_TIMEOUT, format!("{name} to listen"), || {
-                assert!(node.is_running(), "{}", node.tail());
-                node.log().contains("listening on")
-            })
-            .await;
-            assert!(node.stop().await.success(), "{}", node.tail());
-            assert!(downgrade(&dir).await, "{name} was not converted");
-            assert!(
-                !dir.join("fjall").exists(),
-                "{name} keeps its engine's files"
-            );
         }
     }
 

@@ -74,10 +74,9 @@ async fn a_cluster_killed_during_a_join_keeps_every_key_and_finishes_the_join() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn directories_converted_back_and_forth_keep_every_key_and_finish_their_change() {
-    let round_trip = async |name: &str| {
+async fn directories_of_store_format_1_keep_every_key_and_finish_their_change() {
+    let convert = async |name: &str| {
         let mut fixture = Fixture::open(name);
-        fixture.convert_and_downgrade().await;
         fixture.server.start();
         fixture.start_kv_nodes();
         until(CHANGE_TIMEOUT, format!("{name} to settle"), || async {
@@ -90,9 +89,9 @@ async fn directories_converted_back_and_forth_keep_every_key_and_finish_their_ch
         fixture.assert_kv_keys().await;
     };
     tokio::join!(
-        round_trip("format-1/cluster"),
-        round_trip("format-2/tokens"),
-        round_trip("format-2/repartition"),
+        convert("format-1/cluster"),
+        convert("format-2/tokens"),
+        convert("format-2/repartition"),
     );
 }
 

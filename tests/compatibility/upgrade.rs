@@ -18,10 +18,7 @@ use annulus_tests::{
 };
 use tokio::process::Command;
 
-use crate::{
-    BINARY,
-    fixture::{Fixture, downgrade},
-};
+use crate::{BINARY, fixture::Fixture};
 
 const RING: &str = "users";
 const NODES: [(&str, &str); 6] = [
@@ -132,30 +129,12 @@ async fn initial_level(cluster: &Cluster) -> FeatureLevel {
         .unwrap_or(FeatureLevel::FIRST)
 }
 
-/// Whether the release of `level` has `kv` store format 1, which the current version converts.
-fn has_store_format_1(level: FeatureLevel) -> bool {
-    level < FeatureLevel(3)
-}
-
-/// Stops a converted node, asserts that the old binary refuses its directory, and downgrades it.
-async fn downgrade_node(cluster: &mut Cluster, name: &str, old: &Path) {
-    let dir = data_dir(cluster, name);
-    let node = process(cluster, name);
-    restart(node, old).await;
-    assert!(!node.ends(STARTUP_TIMEOUT).await.success());
-    let log = node.log();
-    let (_, error) = log.rsplit_once("cannot start").unwrap();
-    assert!(error.contains("format 2"), "{error}");
-    assert!(downgrade(&dir).await, "{name} was not converted");
-}
-
 /// With a single replica, no peer can make up for a record that a conversion loses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long(compatibility): needs a build of a release"]
 async fn rolling_a_lone_node_back_keeps_the_writes_of_both_versions() {
     let old = &release().join("target/release/annulus");
     let mut cluster = Cluster::start(old.to_str().unwrap()).await;
-    let level = initial_level(&cluster).await;
     let create = ["ring", "create", RING, "--rf=1", "--w=1", "--r=1"];
     let _ = cluster.annulus(&create).await.done();
     cluster.bootstrap(RING, &NODES[..1]).await;
@@ -169,9 +148,6 @@ async fn rolling_a_lone_node_back_keeps_the_writes_of_both_versions() {
         let deleted = written.swap_remove(0).key;
         kv.delete(&deleted).await.unwrap();
 
-        if has_store_format_1(level) {
-            downgrade_node(&mut cluster, "n1", old).await;
-        }
         restart(process(&mut cluster, "n1"), old).await;
         records::assert_served(&kv, &written).await;
         assert_eq!(kv.get(&deleted).await.unwrap().value, None);
@@ -237,9 +213,6 @@ async fn rolling_upgrade_with_a_rollback_loses_nothing() {
         replace(&mut cluster, &load, name, new).await;
     }
     for name in ["s2", "n2"] {
-        if name == "n2" && has_store_format_1(level) {
-            downgrade_node(&mut cluster, name, old).await;
-        }
         replace(&mut cluster, &load, name, old).await;
         if raises_level {
             new_cli(&cluster, FINALIZE)
@@ -394,10 +367,6 @@ async fn old_binary_is_refused(
             data_dir(cluster, name),
             cluster.dir().join(format!("{name}-copy")),
         );
-        if name == "n2" && has_store_format_1(level) {
-            // The store's format is then no obstacle, but the feature level still is.
-            downgrade_node(cluster, name, old).await;
-        }
         let refused = process(cluster, name);
         restart(refused, old).await;
         assert!(!refused.ends(STARTUP_TIMEOUT).await.success());

@@ -2,12 +2,12 @@
 
 use std::{ffi::OsString, path::Path};
 
-use annulus_kv::store::{OpenError, Store};
+use annulus_kv::store::{OpenError, Store, downgrade};
 use annulus_tests::{
     cluster::STARTUP_TIMEOUT, files::copy_dir, machine::Machine, records, wait::until_true,
 };
 
-use crate::lone_node::{LoneNode, assert_holds, downgrade, has_released_format};
+use crate::lone_node::{LoneNode, assert_holds, has_released_format};
 
 /// A command prefix that slows every sync down, so that a conversion takes seconds.
 const SLOW_DISK: &str = "strace -D -f -qq -o /dev/null --seccomp-bpf -e trace=fsync,fdatasync \
@@ -18,7 +18,7 @@ const DISK_BYTES: u64 = 64 << 20;
 #[ignore = "needs strace"]
 async fn smoke_a_signal_ends_a_converting_node_and_the_next_start_finishes_the_conversion() {
     let (mut node, records) = LoneNode::filled().await;
-    let _ = downgrade(&node.dir, &[]).await.done();
+    downgrade(&node.dir).unwrap();
     let process = &mut node.process;
     process.set_wrapper(&Vec::from_iter(SLOW_DISK.split(' ')));
     for signal in ["TERM", "INT"] {
@@ -64,18 +64,7 @@ async fn smoke_a_conversion_that_does_not_fit_is_refused_and_changes_nothing() {
     // The ballast could pay for a conversion of so little data.
     std::fs::remove_file(node.dir.join("ballast")).expect("remove the ballast");
 
-    let host = nearly_full_host(&node.dir, &disk);
-    let dir = host.disk().join("data");
-    let before = names(&dir);
-    downgrade(&disk.join("data"), &host.enter())
-        .await
-        .refused(&["need", "free"]);
-    assert_eq!(names(&dir), before);
-    assert!(!has_released_format(&dir));
-    std::fs::remove_file(host.disk().join("filler")).expect("free the disk");
-    assert_holds(&dir, &records);
-
-    let _ = downgrade(&node.dir, &[]).await.done();
+    downgrade(&node.dir).unwrap();
     let host = nearly_full_host(&node.dir, &disk);
     let dir = host.disk().join("data");
     let before = names(&dir);

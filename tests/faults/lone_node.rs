@@ -8,7 +8,6 @@ use std::{
 use annulus_kv::{KvClient, store::Store};
 use annulus_tests::{
     cluster::{Cluster, NodePlan, STARTUP_TIMEOUT, Setup},
-    command::{self, CommandOutput},
     process::Process,
     records::{self, Record},
     wait::until_true,
@@ -114,14 +113,6 @@ pub fn assert_holds(dir: &Path, records: &[Record]) {
         let is_equal = found.value.as_ref() == Some(&record.value);
         assert!(is_equal, "{:?} has a wrong value", record.key);
     }
-}
-
-/// Runs `annulus kv downgrade` behind the command prefix `wrapper`.
-pub async fn downgrade(dir: &Path, wrapper: &[String]) -> CommandOutput {
-    let dir = dir.display().to_string();
-    let mut words = Vec::from_iter(wrapper.iter().map(String::as_str));
-    words.extend([crate::BINARY, "kv", "downgrade", "--data-dir", dir.as_str()]);
-    command::run(Path::new(words[0]), &[], &words[1..]).await
 }
 
 /// Whether `kv.redb` is too large to be the stub, in a directory that has [`RECORDS`] records.

@@ -3,6 +3,7 @@
 
 mod recording;
 
+use annulus_kv::store::downgrade;
 use annulus_tests::{
     files::copy_dir,
     records::{self, Record},
@@ -13,9 +14,7 @@ use futures::{StreamExt, stream};
 use tempfile::TempDir;
 
 use self::recording::{Cut, Moment, Recording};
-use crate::lone_node::{
-    LoneNode, RECORDS, VALUE_BYTES, assert_holds, downgrade, has_released_format,
-};
+use crate::lone_node::{LoneNode, RECORDS, VALUE_BYTES, assert_holds, has_released_format};
 
 /// Returns cuts at each kind of moment, given their numbers in a normal and in a soak run.
 fn cuts(rng: &mut Rng, counts: &[(Moment, usize, usize)]) -> Vec<Cut> {
@@ -84,13 +83,11 @@ async fn smoke_a_power_cut_under_writes_loses_no_acknowledged_record() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs strace; also in long(soak)"]
-async fn smoke_a_power_cut_during_either_conversion_loses_no_record() {
+async fn smoke_a_power_cut_during_the_conversion_loses_no_record() {
     let mut rng = Rng::with_seed(2);
     let (mut node, records) = LoneNode::filled().await;
 
-    let back = Recording::start(&node.dir);
-    let _ = downgrade(&node.dir, &back.wrapper()).await.done();
-    back.assert_complete();
+    downgrade(&node.dir).unwrap();
     let forward = Recording::start(&node.dir);
     node.start(&forward.wrapper()).await;
     assert!(node.process.stop().await.success());
@@ -102,25 +99,19 @@ async fn smoke_a_power_cut_during_either_conversion_loses_no_record() {
         (Moment::Commit, 1, 10),
         (Moment::End, 1, 5),
     ];
-    for (recording, ends_released) in [(back, true), (forward, false)] {
-        println!("converting to the released format: {ends_released}");
-        for cut in cuts(&mut rng, &counts) {
-            let remains = recording.cut(cut);
-            let is_released = has_released_format(&remains.dir);
-            if cut.moment == Moment::End {
-                assert_eq!(is_released, ends_released, "the conversion was undone");
-            }
-            if is_released {
-                // A released binary would serve this file, and ignore the engine's.
-                let alone = TempDir::new().expect("create a temporary directory");
-                std::fs::copy(remains.dir.join("kv.redb"), alone.path().join("kv.redb"))
-                    .expect("copy the file");
-                assert_holds(alone.path(), &records);
-            } else if ends_released && cut.moment == Moment::Sync {
-                // The operator repeats the interrupted command. After the other cuts, the node starts.
-                let _ = downgrade(&remains.dir, &[]).await.done();
-            }
-            node.assert_starts_on(&remains.dir, &records).await;
+    for cut in cuts(&mut rng, &counts) {
+        let remains = forward.cut(cut);
+        let is_released = has_released_format(&remains.dir);
+        if cut.moment == Moment::End {
+            assert!(!is_released, "the conversion was undone");
         }
+        if is_released {
+            // A released binary would serve this file, and ignore the engine's.
+            let alone = TempDir::new().expect("create a temporary directory");
+            std::fs::copy(remains.dir.join("kv.redb"), alone.path().join("kv.redb"))
+                .expect("copy the file");
+            assert_holds(alone.path(), &records);
+        }
+        node.assert_starts_on(&remains.dir, &records).await;
     }
 }

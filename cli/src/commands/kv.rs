@@ -1,7 +1,6 @@
 //! `annulus kv`: read and write keys of the reference store through the client library.
 
 mod backup;
-mod downgrade;
 
 use std::{
     ffi::OsString,
@@ -98,16 +97,6 @@ pub enum KvCommand {
     Verify {
         /// File written by `annulus kv export`, or - for standard input
         file: PathBuf,
-    },
-    /// Convert a stopped node's data directory back to the format of version 0.1.1 (offline)
-    ///
-    /// Run it as the directory's owner before you roll a node back. It needs free space for a
-    /// second copy of the data. If it is interrupted, run it again.
-    #[command(after_help = "Example:\n  annulus kv downgrade --data-dir data/n1")]
-    Downgrade {
-        /// The node's data directory
-        #[arg(long, value_name = "DIR")]
-        data_dir: PathBuf,
     },
 }
 
@@ -246,7 +235,6 @@ pub async fn run(global: &Global, command: KvCommand) -> Result {
         KvCommand::Export(args) => backup::export(global, &args).await,
         KvCommand::Import(args) => backup::import(global, &args).await,
         KvCommand::Verify { file } => backup::verify(global, &file).await,
-        KvCommand::Downgrade { data_dir } => downgrade::run(global, data_dir).await,
     }
 }
 

@@ -13,6 +13,7 @@ mod catalog;
 mod commit_mark;
 mod directory;
 mod disk;
+#[cfg(any(test, feature = "conformance"))]
 mod downgrade;
 pub mod engine;
 mod error;
@@ -61,6 +62,10 @@ use prometheus_client::metrics::{
 };
 use tokio::sync::watch;
 
+#[cfg(any(test, feature = "conformance"))]
+#[doc(hidden)]
+pub use self::downgrade::{Downgrade, downgrade};
+pub use self::error::OpenError;
 use self::{
     catalog::{AreaId, Catalog, Role},
     directory::Directory,
@@ -71,10 +76,6 @@ use self::{
     scan::ReplicaReader,
     undo::Undo,
     writer::{Committer, Work, Writer},
-};
-pub use self::{
-    downgrade::{Downgrade, downgrade},
-    error::OpenError,
 };
 pub(crate) use self::{snapshot::SlotSnapshot, writer::Done};
 use crate::{

@@ -1,13 +1,12 @@
 //! What the `kv` commands print on a terminal and on a ring that is not a key-value ring, and how
-//! they export, import and downgrade data.
+//! they export and import data.
 
 use std::{fs::File, io::Read, net::TcpListener, os::unix::fs::MetadataExt as _, process::Stdio};
 
 use annulus_tests::{
-    cluster::{Cluster, NodePlan, RingPlan, STARTUP_TIMEOUT, Setup},
+    cluster::{Cluster, RingPlan},
     command::run_with_input,
     ports::free_endpoint,
-    wait::until_true,
 };
 use rustix::{
     fs::{Mode, OFlags},
@@ -214,38 +213,4 @@ async fn the_documented_export_and_import_run_as_written() {
     let output = output.await.expect("bash runs");
     assert!(output.status.success(), "{output:?}");
     assert_eq!(run("kv get s k").await.done().stdout, "documented");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn kv_downgrade_refuses_a_running_node_and_can_be_repeated() {
-    // The server is never started: neither the node nor the command needs it.
-    let cluster = Cluster::set_up(crate::BINARY, 1, Setup::default());
-    let mut node = cluster.plan(&NodePlan {
-        ring: "r",
-        name: "n1",
-        zone: "z1",
-        ..NodePlan::default()
-    });
-    let dir = format!("--data-dir={}", node.data_dir.display());
-    let text = ["kv", "downgrade", dir.as_str()];
-    let json = ["kv", "downgrade", dir.as_str(), "-o", "json"];
-    cluster
-        .annulus(&text)
-        .await
-        .ended_with(2, &["no key-value store"]);
-    assert!(!node.data_dir.exists());
-
-    node.process.start();
-    until_true(STARTUP_TIMEOUT, "the node to listen", || {
-        node.process.log().contains("listening on")
-    })
-    .await;
-    cluster.annulus(&text).await.refused(&["stop the node"]);
-    assert!(node.process.stop().await.success());
-
-    let report = cluster.annulus(&json).await.json();
-    assert_eq!(report["converted"], true);
-    assert_eq!(report["records"], "0");
-    let again = cluster.annulus(&text).await.done();
-    assert!(again.stdout.contains("nothing changed"), "{again:?}");
 }

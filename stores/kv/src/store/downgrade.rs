@@ -1,4 +1,4 @@
-//! Converts a directory back to format 1, so that a released version can run on it again.
+//! For tests: converts a directory back to format 1, which gives the conversion stores of any size to work on.
 
 use std::{collections::BTreeMap, io, path::Path};
 

@@ -79,7 +79,7 @@ pub enum OpenError {
     /// The directory belongs to another engine than the selected one.
     #[error(
         "data directory {path} uses the engine {found} according to its kv.redb, not {wanted}; start the node with {found}, \
-         or run `annulus kv downgrade --data-dir {path}` first to change the engine"
+         or rebuild it on an empty directory to change the engine; see `annulus node rebuild --help`"
     )]
     OtherEngine {
         /// The data directory.
