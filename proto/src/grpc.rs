@@ -6,7 +6,6 @@ use std::{
 };
 
 use annulus_ring::ClusterId;
-use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tonic::{Code, Status, metadata::MetadataMap};
 use tonic_types::{ErrorDetails, StatusExt as _};
@@ -18,10 +17,8 @@ mod server;
 #[cfg(feature = "server")]
 pub use server::{DESCRIPTORS, add_reflection, standard};
 
-/// With this request header, a tonic client gets `google.rpc.Status` details as other clients do.
+/// Servers of 0.6.0 send a tonic client `google.rpc.Status` details only if its request has this header.
 pub const STANDARD_ERRORS: &str = "annulus-standard-errors";
-/// Response headers with this prefix become the `metadata` of the `ErrorInfo`.
-pub const ERROR_METADATA: &str = "annulus-error-";
 
 /// Request metadata with the reason for a change, in UTF-8. The audit trail records it.
 pub const REASON_METADATA: &str = "annulus-reason-bin";
@@ -43,16 +40,13 @@ pub fn error(code: Code, reason: &str, message: &str, metadata: HashMap<String, 
     Status::with_error_details(code, shorten(message), details)
 }
 
-/// An error's reason name and message, from either `google.rpc.Status` details or the older [`v1::Refused`]
-/// form.
+/// An error's reason name and message.
 #[must_use]
 pub fn cause(status: &Status) -> Option<v1::Refused> {
-    legacy_cause(status).or_else(|| {
-        let info = status.get_details_error_info()?;
-        (info.domain == ERROR_DOMAIN).then(|| v1::Refused {
-            name: info.reason,
-            message: status.message().to_owned(),
-        })
+    let info = status.get_details_error_info()?;
+    (info.domain == ERROR_DOMAIN).then(|| v1::Refused {
+        name: info.reason,
+        message: status.message().to_owned(),
     })
 }
 
@@ -72,13 +66,6 @@ pub fn slots_metadata(message: &str, list: String) -> String {
     } else {
         slots_digest(&list)
     }
-}
-
-/// Decodes a bare [`v1::Refused`]. The two forms of details cannot be confused: field 1 is a string here
-/// and an integer in `google.rpc.Status`.
-fn legacy_cause(status: &Status) -> Option<v1::Refused> {
-    let cause = v1::Refused::decode(status.details()).ok()?;
-    (!cause.name.is_empty()).then_some(cause)
 }
 
 /// Sets [`CLUSTER_ID_METADATA`], so that a server of another cluster refuses the call.

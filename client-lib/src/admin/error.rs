@@ -201,16 +201,10 @@ pub(super) fn classify(status: &Status) -> Outcome {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message as _;
-
     use super::*;
 
     fn with_details(code: Code) -> Status {
-        let cause = v1::Refused {
-            name: "NotRegistered".into(),
-            message: "start it".into(),
-        };
-        Status::with_details(code, "text", cause.encode_to_vec().into())
+        grpc::error(code, "NotRegistered", "start it", [].into())
     }
 
     #[test]

@@ -836,15 +836,12 @@ async fn only_successful_mutations_are_counted() {
 #[tokio::test]
 async fn a_rejected_call_is_not_retried_and_its_error_names_the_reason() {
     let (admin, address, _server) = Admin::start(|_| {
-        let cause = v1::Refused {
-            name: "NotRegistered".into(),
-            message: "node d never said hello; start its agent first".into(),
-        };
-        let details = cause.encode_to_vec().into();
-        Err(Status::with_details(
+        let message = "node d never said hello; start its agent first";
+        Err(annulus_proto::grpc::error(
             Code::FailedPrecondition,
-            "refused",
-            details,
+            "NotRegistered",
+            message,
+            [].into(),
         ))
     })
     .await;
@@ -863,12 +860,12 @@ async fn a_rejected_call_is_not_retried_and_its_error_names_the_reason() {
 #[tokio::test]
 async fn uninitialized_cluster_is_reported_without_retries() {
     let not_yet = || {
-        let (name, message) = ("NotInitialised".into(), "run `annulus cluster init`".into());
-        let details = v1::Refused { name, message }.encode_to_vec().into();
-        Err(Status::with_details(
+        let message = "run `annulus cluster init`";
+        Err(annulus_proto::grpc::error(
             Code::Unavailable,
-            "not initialised",
-            details,
+            "NotInitialised",
+            message,
+            [].into(),
         ))
     };
     // One uninitialized server does not fail the call if another server knows the cluster.

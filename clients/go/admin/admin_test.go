@@ -12,9 +12,7 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	"annulus.invalid/client/annulusv1"
 	"annulus.invalid/client/internal/testnet"
@@ -36,15 +34,6 @@ func named(code codes.Code, reason string) reply {
 	return func(context.Context) error {
 		s, _ := status.New(code, "message").WithDetails(&errdetails.ErrorInfo{Domain: "annulus", Reason: reason})
 		return s.Err()
-	}
-}
-
-// legacy is an error of version 0.1.0.
-func legacy(code codes.Code, reason string) reply {
-	return func(ctx context.Context) error {
-		details, _ := proto.Marshal(&annulusv1.Refused{Name: reason, Message: "message"})
-		grpc.SetTrailer(ctx, metadata.Pairs("grpc-status-details-bin", string(details)))
-		return status.Error(code, "message")
 	}
 }
 
@@ -109,7 +98,6 @@ func TestMutationsAreRetriedWithOneRequestIDAndFailWithTypedErrors(t *testing.T)
 		"a ring in recovery":     {[]reply{named(codes.Unavailable, "Recovering")}, []error{ErrRefused, Recovering}},
 		"no cluster":             {[]reply{named(codes.Unavailable, "NotInitialised"), named(codes.Unavailable, "NotInitialised")}, []error{ErrRefused, NotInitialised}},
 		"a denial after a doubt": {[]reply{unknown, named(codes.ResourceExhausted, "RateLimited")}, []error{ErrOutcomeUnknown}},
-		"version 0.1.0":          {[]reply{legacy(codes.Unavailable, "NoLeader"), legacy(codes.NotFound, "NotRegistered")}, []error{ErrRefused, NotRegistered}},
 	} {
 		server, request := &fakeServer{script: test.script}, &annulusv1.JoinNodeRequest{}
 		_, err := connect(t, time.Minute, server, server).Join(t.Context(), request)

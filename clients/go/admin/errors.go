@@ -7,12 +7,9 @@ import (
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	annulus "annulus.invalid/client"
-	"annulus.invalid/client/annulusv1"
 )
 
 // Every [Error] matches exactly one of these with [errors.Is].
@@ -87,34 +84,13 @@ func (e *Error) Is(target error) bool {
 	return target == e.kind || target == e.contextErr || e.Reason != "" && target == e.Reason
 }
 
-// legacyCodes gives the codes of the retryable errors of version 0.1.0. Its details are a bare Refused
-// message, for which grpc-go replaces the status with an internal error.
-var legacyCodes = map[Reason]codes.Code{
-	"LeaderMoved":    codes.Unavailable,
-	"LeaderSilent":   codes.Unavailable,
-	"NoLeader":       codes.Unavailable,
-	"NoQuorum":       codes.Unavailable,
-	"ServerSilent":   codes.Unavailable,
-	"Stopping":       codes.Unavailable,
-	NotInitialised:   codes.Unavailable,
-	"UnknownOutcome": codes.DeadlineExceeded,
-}
-
 // newError classifies the failure of one attempt. sent is false if it never had a connection.
-func newError(err error, trailer metadata.MD, sent bool) *Error {
+func newError(err error, sent bool) *Error {
 	s := status.Convert(err)
 	e := &Error{Code: s.Code(), Message: s.Message()}
 	for _, detail := range s.Details() {
 		if info, ok := detail.(*errdetails.ErrorInfo); ok && info.Domain == "annulus" {
 			e.Reason, e.Metadata = Reason(info.Reason), info.Metadata
-		}
-	}
-	var legacy annulusv1.Refused
-	if details := trailer["grpc-status-details-bin"]; e.Reason == "" && len(details) == 1 &&
-		proto.Unmarshal([]byte(details[0]), &legacy) == nil && legacy.Name != "" {
-		e.Reason, e.Message, e.Code = Reason(legacy.Name), legacy.Message, codes.FailedPrecondition
-		if code, found := legacyCodes[e.Reason]; found {
-			e.Code = code
 		}
 	}
 

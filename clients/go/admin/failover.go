@@ -125,10 +125,9 @@ func (c *Client) attempt(ctx context.Context, endpoint string, limit time.Durati
 	if id := c.cluster(); id != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, "annulus-cluster-id", id)
 	}
-	var trailer metadata.MD
 	var reached peer.Peer
-	if err := rpc(ctx, annulusv1.NewAdminClient(conn), grpc.Trailer(&trailer), grpc.Peer(&reached)); err != nil {
-		failure := newError(err, trailer, reached.Addr != nil)
+	if err := rpc(ctx, annulusv1.NewAdminClient(conn), grpc.Peer(&reached)); err != nil {
+		failure := newError(err, reached.Addr != nil)
 		if failure.kind != ErrRefused || failure.foreign() {
 			c.pool.Drop(endpoint, 0)
 		}

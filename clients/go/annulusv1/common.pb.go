@@ -986,9 +986,8 @@ func (x *Position) GetSeq() uint64 {
 	return 0
 }
 
-// The error details that older Rust clients get: those with a `tonic/` user agent that do not send
-// `annulus-standard-errors`. Other clients get google.rpc.Status, with the name as the reason of an
-// ErrorInfo.
+// A rejection inside a message. A failed call has a google.rpc.Status instead, with the name as the reason of
+// an ErrorInfo.
 type Refused struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The rejection's name, such as "NotRegistered".

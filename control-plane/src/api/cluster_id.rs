@@ -1,8 +1,6 @@
 //! Refuses admin calls that are meant for another cluster.
 
-use annulus_proto::{grpc, v1};
-use bytes::Bytes;
-use prost::Message as _;
+use annulus_proto::grpc;
 use tonic::{Code, Request, Status};
 
 use super::status::ApiError;
@@ -23,11 +21,7 @@ pub(crate) fn check(context: &Context, request: Request<()>) -> Result<Request<(
     if own == required {
         return Ok(request);
     }
-    let refused = v1::Refused {
-        name: grpc::WRONG_CLUSTER.to_owned(),
-        message: format!("this server belongs to cluster {own}, not {required}"),
-    };
-    let details = Bytes::from(refused.encode_to_vec());
+    let message = format!("this server belongs to cluster {own}, not {required}");
     let code = Code::FailedPrecondition;
-    Err(Status::with_details(code, refused.message, details))
+    Err(grpc::error(code, grpc::WRONG_CLUSTER, &message, [].into()))
 }

@@ -190,6 +190,7 @@ impl Call {
         if let Some(reason) = &self.reason {
             metadata.insert_bin(grpc::REASON_METADATA, reason.clone());
         }
+        metadata.insert(grpc::STANDARD_ERRORS, 1.into());
         metadata.insert(FORWARDED, tonic::metadata::MetadataValue::from_static("1"));
         request
     }
@@ -444,6 +445,9 @@ pub(crate) async fn probe(
     });
     let limit = probe_timeout(context);
     request.set_timeout(limit);
+    request
+        .metadata_mut()
+        .insert(grpc::STANDARD_ERRORS, 1.into());
     match tokio::time::timeout(limit, client.get_cluster_status(request)).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(match status.code() {

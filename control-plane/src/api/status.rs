@@ -8,25 +8,18 @@
 //! | Unavailable, and nothing changed | `UNAVAILABLE` | Back off and retry |
 //! | Unknown outcome | `DEADLINE_EXCEEDED` | Retry with the same request ID |
 //!
-//! Every status carries a [`v1::Refused`] in its details, so that callers can match on the reason name
-//! instead of the message. `annulus_proto::grpc::standard` converts it for each caller.
+//! Every status carries a `google.rpc.ErrorInfo`, so that callers can match on the reason name instead of the message.
 
 use annulus_membership::{Rejection, rejection::cause};
 use annulus_proto::{
     convert::ConvertError,
-    grpc::{ERROR_METADATA, slots_metadata},
-    v1,
+    grpc::{self, slots_metadata},
 };
 use annulus_publish::TooManyStreams;
 use annulus_ring::{
     ClusterId, Epoch, FeatureLevel, NameError, NodeId, RingName, hash::UnknownHash,
 };
-use bytes::Bytes;
-use prost::Message;
-use tonic::{
-    Code, Status,
-    metadata::{AsciiMetadataKey, MetadataMap},
-};
+use tonic::{Code, Status};
 
 use crate::hints;
 use crate::raft::{Divergence, InitError, ProposeError, ReadError, ServerChangeError};
@@ -284,11 +277,7 @@ impl ApiError {
         if let Self::Passed(status) = self {
             return *status;
         }
-        let refused = v1::Refused {
-            name: self.name(),
-            message: message.clone(),
-        };
-        let metadata = headers(match &self {
+        let metadata = match &self {
             Self::Rejected(rejection) => subjects(rejection, &message),
             Self::Reworded { rejection, .. } => subjects(rejection, &message),
             Self::ReplicasRunning { node, .. } => vec![("node", node.to_string())],
@@ -296,9 +285,11 @@ impl ApiError {
                 vec![("cause", cause::SERVER_UNAVAILABLE.to_owned())]
             }
             _ => Vec::new(),
-        });
-        let details = Bytes::from(refused.encode_to_vec());
-        Status::with_details_and_metadata(self.code(), message, details, metadata)
+        };
+        let metadata = metadata
+            .into_iter()
+            .map(|(key, value)| (key.to_owned(), value));
+        grpc::error(self.code(), &self.name(), &message, metadata.collect())
     }
 
     pub(super) fn code(&self) -> Code {
@@ -435,18 +426,6 @@ fn subjects(rejection: &Rejection, message: &str) -> Vec<(&'static str, String)>
         .chain(slots.map(|slots| ("slots", slots_metadata(message, slots.quote()))))
         .chain(rejection.cause().map(|cause| ("cause", cause.to_owned())))
         .collect()
-}
-
-/// The response headers that become the `metadata` of the `ErrorInfo`.
-fn headers(entries: Vec<(&'static str, String)>) -> MetadataMap {
-    let mut metadata = MetadataMap::new();
-    for (name, value) in entries {
-        let key = format!("{ERROR_METADATA}{name}").parse::<AsciiMetadataKey>();
-        if let (Ok(key), Ok(value)) = (key, value.parse()) {
-            metadata.insert(key, value);
-        }
-    }
-    metadata
 }
 
 /// The gRPC code of each rejection. There is no wildcard arm, so a new rejection must be classified here.
@@ -672,8 +651,7 @@ mod tests {
                 annulus_membership::Spans::of((0..count).map(|at| annulus_ring::Slot(at * 2)));
             let node = NodeId::new("n1").unwrap();
             let status = Status::from(ApiError::from(Rejection::NoSurvivor { node, slots }));
-            let value = status.metadata().get("annulus-error-slots").unwrap();
-            value.to_str().unwrap().to_owned()
+            grpc::error_metadata(&status).remove("slots").unwrap()
         };
         assert_eq!(sent(3), "0,2,4");
         assert!(sent(3_000).starts_with("sha256:"));

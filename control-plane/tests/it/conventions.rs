@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use annulus_proto::{grpc, v1};
 use annulus_test_doubles::servers::*;
-use prost::Message as _;
 use tonic::{Code, Request};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -26,23 +25,16 @@ async fn a_mutation_succeeds_within_a_short_deadline_and_without_an_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tonic_client_gets_legacy_error_details_unless_it_asks_for_standard_ones() {
+async fn a_tonic_client_gets_standard_error_details() {
     let cluster = Cluster::three().await;
     let mut admin = cluster.admin(cluster.follower().await);
     let message = v1::GetRingRequest {
         ring: "typo".to_owned(),
         mode: 0,
     };
-    let old = admin.get_ring(message.clone()).await.unwrap_err();
-    assert_eq!(cause(&old), ("UnknownRing".to_owned(), Code::NotFound));
-
-    let mut request = Request::new(message);
-    request
-        .metadata_mut()
-        .insert(grpc::STANDARD_ERRORS, 1.into());
-    let new = admin.get_ring(request).await.unwrap_err();
-    assert!(v1::Refused::decode(new.details()).is_err());
-    assert_eq!(grpc::cause(&new), grpc::cause(&old));
+    let status = admin.get_ring(message).await.unwrap_err();
+    assert_eq!(cause(&status), ("UnknownRing".to_owned(), Code::NotFound));
+    assert_eq!(grpc::error_metadata(&status)["ring"], "typo");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -540,11 +540,6 @@ impl Source for RelaySource {
             Refusal::TooMany(_) => (Code::ResourceExhausted, "TooManyStreams"),
             Refusal::UnknownRing(_) => (Code::NotFound, "UnknownRing"),
         };
-        let message = refusal.to_string();
-        let details = v1::Refused {
-            name: name.to_owned(),
-            message: message.clone(),
-        };
-        Status::with_details(code, message, details.encode_to_vec().into())
+        annulus_proto::grpc::error(code, name, &refusal.to_string(), [].into())
     }
 }

@@ -690,9 +690,8 @@ pub struct Position {
     #[prost(uint64, tag = "2")]
     pub seq: u64,
 }
-/// The error details that older Rust clients get: those with a `tonic/` user agent that do not send
-/// `annulus-standard-errors`. Other clients get google.rpc.Status, with the name as the reason of an
-/// ErrorInfo.
+/// A rejection inside a message. A failed call has a google.rpc.Status instead, with the name as the reason of
+/// an ErrorInfo.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Refused {
     /// The rejection's name, such as "NotRegistered".

@@ -5,11 +5,10 @@
 //! refused, because a refusal means that nothing happened.
 
 use annulus_membership::{Rejection, audit::Verdict};
-use annulus_proto::{convert, v1};
+use annulus_proto::{convert, grpc, v1};
 use annulus_ring::{NodeId, RingName};
-use prost::Message as _;
 use tokio::time::timeout;
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::{Admin, audit, earlier, reconnect::await_members, request_id_of, unknown_ring};
 use crate::{
@@ -100,12 +99,7 @@ fn recall(context: &Context, call: &Call, progress: &mut Progress) {
             _ => false,
         };
         if is_final {
-            let refused = v1::Refused {
-                name: name.clone(),
-                message: message.clone(),
-            };
-            let details = refused.encode_to_vec().into();
-            let status = Status::with_details(Code::FailedPrecondition, message, details);
+            let status = grpc::error(Code::FailedPrecondition, name, message, [].into());
             progress.answer = Some(Err(Box::new(status)));
         }
     }

@@ -115,7 +115,6 @@ impl Translator {
             headers.remove(name);
         }
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        headers.insert(grpc::STANDARD_ERRORS, HeaderValue::from_static("1"));
         if let Some(timeout) = timeout {
             let value = format!("{}m", timeout.as_millis());
             headers.insert(

@@ -62,7 +62,7 @@ pub fn fresh_id() -> Bytes {
 
 /// The reason name and gRPC code of a rejection.
 pub fn cause(status: &Status) -> (String, Code) {
-    let refused = v1::Refused::decode(status.details()).expect("details carry the cause");
+    let refused = annulus_proto::grpc::cause(status).expect("details carry the cause");
     (refused.name, status.code())
 }
 

@@ -13,12 +13,7 @@ use annulus_membership::{RequestId, RingCommand};
 use annulus_proto::{grpc, v1};
 use annulus_ring::RingName;
 use annulus_security::Role;
-use bytes::Bytes;
-use prost::Message;
-use tonic::{
-    Status,
-    metadata::{AsciiMetadataKey, AsciiMetadataValue},
-};
+use tonic::Status;
 
 use self::history::History;
 use super::{audit, external};
@@ -112,16 +107,14 @@ pub(super) async fn failed(context: &Context, call: &Call, error: ApiError) -> S
         .unwrap_or_else(|| status.message().to_owned());
     message.push_str(hints::EARLIER);
     message.push_str(&explanation.earlier.join("; "));
-    let mut metadata = status.metadata().clone();
-    if explanation.conflicts
-        && let Ok(key) = format!("{}conflict", grpc::ERROR_METADATA).parse::<AsciiMetadataKey>()
-    {
-        metadata.insert(key, AsciiMetadataValue::from_static("true"));
+    let mut metadata = grpc::error_metadata(&status);
+    if explanation.conflicts {
+        metadata.insert("conflict".to_owned(), "true".to_owned());
     }
-    let refused = v1::Refused {
-        name,
-        message: message.clone(),
-    };
-    let details = Bytes::from(refused.encode_to_vec());
-    Status::with_details_and_metadata(status.code(), message, details, metadata)
+    grpc::error(
+        status.code(),
+        &name,
+        &message,
+        metadata.into_iter().collect(),
+    )
 }
