@@ -54,7 +54,7 @@ mod servers;
 mod upgrade;
 mod wire;
 
-pub use details::{ErrorDetails, ErrorLog};
+pub use details::ErrorDetails;
 pub use error::AdminError;
 
 use failover::{CallMode, Method};
@@ -154,7 +154,6 @@ pub struct AdminClient {
     random: Arc<Random>,
     reason: Option<Arc<str>>,
     mutations: Arc<AtomicU64>,
-    errors: ErrorLog,
 }
 
 impl AdminClient {
@@ -202,7 +201,6 @@ impl AdminClient {
             learned_from: Arc::default(),
             reason: None,
             mutations: Arc::default(),
-            errors: ErrorLog::default(),
             random,
         }
     }
@@ -265,12 +263,12 @@ impl AdminClient {
             .await?;
         let found = FeatureLevel::from_wire(answer.feature_level);
         if let Some(requested) = level.filter(|requested| *requested != found) {
-            return Err(AdminError::Refused {
-                name: "FeatureLevelDiffers".to_owned(),
-                message: format!(
+            return Err(AdminError::refused(
+                "FeatureLevelDiffers",
+                format!(
                     "the cluster is running at feature level {found}, not {requested}: it already existed, or a server is too old. A level cannot be lowered; `annulus cluster upgrade finalize` raises it"
                 ),
-            });
+            ));
         }
         annulus_proto::convert::cluster_id("cluster_id", &answer.cluster_id).map_err(|error| {
             AdminError::Broken {

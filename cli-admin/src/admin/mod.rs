@@ -38,15 +38,15 @@ pub fn read_mode(local: bool) -> Read {
 /// Whether every endpoint failed the TLS handshake in a way that would also fail a watch. A relay has the
 /// wrong role for admin calls, but can still be watched.
 fn cannot_be_watched(error: &AdminError) -> bool {
-    let details = failure::ERRORS.details(error);
-    matches!(error, AdminError::Unavailable { tried }
+    let details = error.details();
+    matches!(error, AdminError::Unavailable { tried, .. }
         if !tried.is_empty() && details.handshake_failed.len() == tried.len())
         && details.wrong_role.is_empty()
 }
 
 /// Whether some endpoint answered an admin call as a relay does, with or without TLS.
 fn may_be_relay(error: &AdminError) -> bool {
-    error.is_unsupported_by_any() || !failure::ERRORS.details(error).wrong_role.is_empty()
+    error.is_unsupported_by_any() || !error.details().wrong_role.is_empty()
 }
 
 /// Waits until the client's watch is denied. A relay takes no admin calls, so only the watch shows this.
@@ -54,7 +54,7 @@ async fn denial(client: &Client) -> AdminError {
     loop {
         tokio::time::sleep(DENIAL_POLL).await;
         if let Some(v1::Refused { name, message }) = client.status().denied().cloned() {
-            return AdminError::Refused { name, message };
+            return AdminError::refused(name, message);
         }
     }
 }
@@ -74,12 +74,10 @@ pub async fn first_snapshot(global: &Global, client: &Client) -> Result {
         };
         match recovery {
             Err(error @ (AdminError::Refused { .. } | AdminError::Invalid { .. })) => error,
-            Ok(Some(reason)) => AdminError::Refused {
-                name: "Recovering".to_owned(),
-                message: format!(
-                    "ring {ring} is in recovery: {reason}; run `annulus ring recover {ring}`"
-                ),
-            },
+            Ok(Some(reason)) => AdminError::refused(
+                "Recovering",
+                format!("ring {ring} is in recovery: {reason}; run `annulus ring recover {ring}`"),
+            ),
             Err(error) if cannot_be_watched(&error) => error,
             // The ring exists or its state is unknown, so let the client's own wait decide.
             Ok(_) | Err(_) => std::future::pending().await,

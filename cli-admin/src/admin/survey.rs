@@ -8,7 +8,7 @@ use annulus_ring::{ClusterId, Endpoint, RingName};
 use futures::future::join_all;
 
 use crate::{
-    admin::failure::{CHOOSE_CLUSTER, ERRORS, handshake_advice, is_handshake, server_errors},
+    admin::failure::{CHOOSE_CLUSTER, handshake_advice, is_handshake, server_errors},
     exit::Failure,
     input::Global,
     output::views::{ClusterView, ServerView},
@@ -26,7 +26,7 @@ pub async fn diagnose(global: &Global, failure: Failure) -> Failure {
     let Some(error) = &failure.unanswered else {
         return failure;
     };
-    if !ERRORS.details(error).unidentified.is_empty() {
+    if !error.details().unidentified.is_empty() {
         let message = format!("{}; nothing was changed", server_errors(error));
         return Failure::unavailable(message, NAME_CLUSTER);
     }
@@ -52,7 +52,7 @@ pub async fn diagnose(global: &Global, failure: Failure) -> Failure {
 pub async fn mixed_clusters(admin: &AdminClient) -> Option<String> {
     let admin = admin.clone().with_deadline(PROBE_LIMIT);
     match admin.check_endpoints().await {
-        Err(AdminError::Refused { name, message }) if name == "ClustersDiffer" => Some(message),
+        Err(AdminError::Refused { name, message, .. }) if name == "ClustersDiffer" => Some(message),
         Ok(()) | Err(_) => None,
     }
 }
@@ -61,10 +61,10 @@ pub async fn mixed_clusters(admin: &AdminClient) -> Option<String> {
 pub async fn warn_of_mixed_clusters(admin: &AdminClient) {
     let admin = admin.clone().with_deadline(PROBE_LIMIT);
     match admin.check_endpoints().await {
-        Err(AdminError::Refused { name, message }) if name == "ClustersDiffer" => {
+        Err(AdminError::Refused { name, message, .. }) if name == "ClustersDiffer" => {
             eprintln!("WARNING: {message}\n  next: {CHOOSE_CLUSTER}");
         }
-        Err(error) if !ERRORS.details(&error).unidentified.is_empty() => {
+        Err(error) if !error.details().unidentified.is_empty() => {
             eprintln!("WARNING: {}\n  next: {NAME_CLUSTER}", server_errors(&error));
         }
         Ok(()) | Err(_) => {}
@@ -281,7 +281,7 @@ pub fn init_failure(
         .collect();
     let what = match (unreachable.is_empty(), error) {
         (false, _) => unreachable.join(", "),
-        (true, AdminError::Unavailable { tried }) => {
+        (true, AdminError::Unavailable { tried, .. }) => {
             let mut errors: Vec<&str> = tried.iter().map(|(_, why)| why.as_str()).collect();
             errors.dedup();
             errors.join("; ")
@@ -323,7 +323,10 @@ mod tests {
 
     #[test]
     fn wiped_server_is_named_and_the_advice_is_not_to_initialize_again() {
-        let error = AdminError::Unavailable { tried: Vec::new() };
+        let error = AdminError::Unavailable {
+            tried: Vec::new(),
+            details: Box::default(),
+        };
         let survey = Survey {
             uninitialized: vec![server(3).endpoint],
             ..survey(3, &[2])
@@ -343,7 +346,10 @@ mod tests {
     fn failed_cluster_init_names_the_unreachable_server() {
         let at = |id: u64| (id, server(id).endpoint.parse().expect("an endpoint"));
         let tried = vec![(at(1).1, "something".to_owned())];
-        let error = AdminError::Unavailable { tried };
+        let error = AdminError::Unavailable {
+            tried,
+            details: Box::default(),
+        };
         let failure = init_failure(&error, &[at(1), at(2), at(3)], &[server(3).endpoint]);
         assert_eq!(failure.kind(), Kind::Unavailable);
         let text = failure.to_string();
@@ -356,7 +362,10 @@ mod tests {
 
     #[test]
     fn lost_quorum_error_names_the_unreachable_servers() {
-        let error = AdminError::Unavailable { tried: Vec::new() };
+        let error = AdminError::Unavailable {
+            tried: Vec::new(),
+            details: Box::default(),
+        };
         let failure = survey(3, &[2, 3]).failure(&error);
         assert_eq!(failure.kind(), Kind::Unavailable);
         let text = failure.to_string();
@@ -372,7 +381,10 @@ mod tests {
 
     #[test]
     fn learners_do_not_count_toward_the_quorum() {
-        let error = AdminError::Unavailable { tried: Vec::new() };
+        let error = AdminError::Unavailable {
+            tried: Vec::new(),
+            details: Box::default(),
+        };
         for (unreachable, expected) in [
             ([2, 3], "no quorum: 1 of 3 reachable, 2 needed"),
             ([3, 4], "2 of 3 voters reachable"),
@@ -386,7 +398,10 @@ mod tests {
 
     #[test]
     fn uninitialized_servers_get_the_advice_to_run_cluster_init() {
-        let error = AdminError::Unavailable { tried: Vec::new() };
+        let error = AdminError::Unavailable {
+            tried: Vec::new(),
+            details: Box::default(),
+        };
         let text = survey(0, &[]).failure(&error).to_string();
         assert!(text.contains("annulus cluster init"), "{text}");
         let text = Survey::default().failure(&error).to_string();
@@ -400,7 +415,11 @@ mod tests {
     fn unavailable_error_says_unavailable_only_once() {
         let endpoint: Endpoint = server(1).endpoint.parse().expect("an endpoint");
         for tried in [vec![], vec![(endpoint, "timed out".to_owned())]] {
-            let text = Failure::from(AdminError::Unavailable { tried }).to_string();
+            let text = Failure::from(AdminError::Unavailable {
+                tried,
+                details: Box::default(),
+            })
+            .to_string();
             assert_eq!(text.matches("unavailable").count(), 1, "{text}");
         }
     }

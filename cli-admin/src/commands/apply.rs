@@ -254,7 +254,7 @@ async fn reconcile(
     // The open changes may be what lets the ring balance, such as by raising rf.
     let balances_later =
         match set_balance(admin, name, difference.balance, difference.balance_by).await {
-            Err(AdminError::Refused { name, message })
+            Err(AdminError::Refused { name, message, .. })
                 if name == "CannotBalance" && !open.is_empty() =>
             {
                 if args.detach {

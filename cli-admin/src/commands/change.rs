@@ -132,15 +132,12 @@ async fn wait(
 
 async fn fetch(admin: &AdminClient, ring: &RingName, id: u64, read: Read) -> Result<Shown> {
     let view = RingView::from(admin.ring(ring, read).await?);
-    let change = view
-        .change(id)
-        .cloned()
-        .ok_or_else(|| AdminError::Refused {
-            name: "UnknownChange".to_owned(),
-            message: format!(
-                "change {id} is unknown; `annulus change list {ring}` lists the changes"
-            ),
-        })?;
+    let change = view.change(id).cloned().ok_or_else(|| {
+        AdminError::refused(
+            "UnknownChange",
+            format!("change {id} is unknown; `annulus change list {ring}` lists the changes"),
+        )
+    })?;
     let transition =
         (view.transition).filter(|one| change.state == ChangeState::Running && !one.balances);
     Ok(Shown {

@@ -153,7 +153,7 @@ async fn refuse_second_cluster(global: &Global, servers: &[(u64, String)]) -> Re
         member.id, member.endpoint, other.id, other.endpoint
     );
     let name = "AlreadyInitialised".to_owned();
-    Err(AdminError::Refused { name, message }.into())
+    Err(AdminError::refused(name, message).into())
 }
 
 async fn init(global: &Global, servers: Vec<(u64, String)>, level: Option<FeatureLevel>) -> Result {

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-use annulus_client::{AdminError, admin::ErrorLog};
+use annulus_client::AdminError;
 use annulus_membership::rejection::cause;
 
 use super::released;
@@ -23,18 +23,14 @@ pub const CHECK_TLS: &str = "if the peer's certificate has expired, renew it on 
 pub const CHOOSE_CLUSTER: &str = "remove the other cluster's servers from --endpoints (or \
                                   ANNULUS_ENDPOINTS); --cluster-id makes commands skip them";
 
-/// The details of recent admin errors, which [`AdminError`] has no fields for. It is global, so that the
-/// conversion to [`Failure`] in `?` can look them up.
-pub static ERRORS: LazyLock<ErrorLog> = LazyLock::new(ErrorLog::default);
-
 /// Whether a connection failed in the TLS handshake.
 pub fn is_handshake(error: &AdminError) -> bool {
-    !ERRORS.details(error).handshake_failed.is_empty()
+    !error.details().handshake_failed.is_empty()
 }
 
 /// The advice to print after an admin call failed in the TLS handshake.
 pub fn handshake_advice(error: &AdminError) -> &'static str {
-    let details = ERRORS.details(error);
+    let details = error.details();
     if details.wrong_role == details.handshake_failed {
         "this command needs a control-plane server, not a relay or a node; list the servers in \
          --endpoints (or ANNULUS_ENDPOINTS)"
@@ -46,8 +42,8 @@ pub fn handshake_advice(error: &AdminError) -> &'static str {
 /// A rejection's key-value details: the `node` and `slots` that it concerns, and a `cause` code that
 /// refines its reason.
 pub fn metadata(error: &AdminError) -> BTreeMap<String, String> {
-    let mut metadata = ERRORS.details(error).metadata;
-    if let AdminError::Refused { name, message } = error {
+    let mut metadata = error.details().metadata;
+    if let AdminError::Refused { name, message, .. } = error {
         released::complete_metadata(name, message, &mut metadata);
     }
     metadata
@@ -56,7 +52,9 @@ pub fn metadata(error: &AdminError) -> BTreeMap<String, String> {
 /// Lists each server's last error, without the error kind, which the caller prints.
 pub fn server_errors(error: &AdminError) -> String {
     match error {
-        AdminError::Unavailable { tried } | AdminError::Unknown { tried } if !tried.is_empty() => {
+        AdminError::Unavailable { tried, .. } | AdminError::Unknown { tried }
+            if !tried.is_empty() =>
+        {
             let each = tried.iter().map(|(at, why)| format!("{at}: {why}"));
             each.collect::<Vec<_>>().join("; ")
         }
@@ -70,7 +68,7 @@ pub fn server_errors(error: &AdminError) -> String {
 impl From<AdminError> for Failure {
     fn from(error: AdminError) -> Self {
         let kind = match &error {
-            AdminError::Refused { name, message } => {
+            AdminError::Refused { name, message, .. } => {
                 let metadata = metadata(&error);
                 let mut failure = Self::rejected(name, message, &next_step(name, &metadata));
                 failure.conflicts = metadata.contains_key("conflict");

@@ -56,7 +56,6 @@ impl Global {
         };
         let mut client = AdminClient::start(config)
             .map_err(|error| Failure::usage(error, "correct --endpoints or --timeout"))?
-            .with_error_log(failure::ERRORS.clone())
             .with_mutation_counter(Arc::clone(&self.mutations));
         if let Some(cluster_id) = self.cluster_id {
             client = client.with_cluster_id(cluster_id);

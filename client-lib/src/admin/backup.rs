@@ -35,6 +35,7 @@ impl AdminClient {
         let reason = format!("the backup stopped after {} bytes: {reason}", bytes.len());
         Err(AdminError::Unavailable {
             tried: vec![(endpoint, reason)],
+            details: Box::default(),
         })
     }
 }

@@ -4,6 +4,7 @@ use annulus_proto::{grpc, v1};
 use annulus_ring::Endpoint;
 use tonic::{Code, Status};
 
+use super::ErrorDetails;
 use crate::explain;
 
 /// Why an admin call failed.
@@ -17,6 +18,8 @@ pub enum AdminError {
         name: String,
         /// An explanation, with the next step to take.
         message: String,
+        /// What the rejection concerns.
+        details: Box<ErrorDetails>,
     },
     /// The request is malformed. Nothing changed.
     #[error("invalid: {message}")]
@@ -29,6 +32,8 @@ pub enum AdminError {
     Unavailable {
         /// Each server that was tried, with its last error.
         tried: Vec<(Endpoint, String)>,
+        /// The servers that failed in the TLS handshake, or could not be identified.
+        details: Box<ErrorDetails>,
     },
     /// The request was sent, but its outcome is unknown. It is safe to retry with the same request ID.
     /// Otherwise, check the status first.
@@ -87,13 +92,13 @@ impl AdminError {
     /// Whether some endpoint does not implement the call, as an older server or a relay may answer.
     #[must_use]
     pub fn is_unsupported_by_any(&self) -> bool {
-        matches!(self, Self::Unavailable { tried } if tried.iter().any(|(_, reason)| reason == UNSUPPORTED))
+        matches!(self, Self::Unavailable { tried, .. } if tried.iter().any(|(_, reason)| reason == UNSUPPORTED))
     }
 
     /// Whether every endpoint answered that it does not implement the call.
     #[must_use]
     pub fn is_unsupported(&self) -> bool {
-        matches!(self, Self::Unavailable { tried } if !tried.is_empty() && tried.iter().all(|(_, reason)| reason == UNSUPPORTED))
+        matches!(self, Self::Unavailable { tried, .. } if !tried.is_empty() && tried.iter().all(|(_, reason)| reason == UNSUPPORTED))
     }
 }
 
@@ -146,6 +151,14 @@ pub(super) fn classify(status: &Status) -> Outcome {
         };
     }
     let message = status.message().to_owned();
+    let refused = |name: String, message: String| AdminError::Refused {
+        name,
+        message,
+        details: Box::new(ErrorDetails {
+            metadata: grpc::error_metadata(status),
+            ..ErrorDetails::default()
+        }),
+    };
     let cause = grpc::cause(status);
     match (status.code(), cause) {
         (Code::Unavailable, Some(cause)) if cause.name == NOT_INITIALISED => {
@@ -154,7 +167,7 @@ pub(super) fn classify(status: &Status) -> Outcome {
         (_, Some(cause)) if cause.name == grpc::WRONG_CLUSTER => Outcome::Foreign(cause.message),
         // The ring stays in disaster recovery until an operator ends it, so retrying would not help.
         (Code::Unavailable, Some(v1::Refused { name, message })) if name == RECOVERING => {
-            Outcome::Final(AdminError::Refused { name, message })
+            Outcome::Final(refused(name, message))
         }
         // The servers use this code for no leader, no quorum and shutdown. Nothing was appended to the
         // log.
@@ -166,12 +179,10 @@ pub(super) fn classify(status: &Status) -> Outcome {
         (_, Some(v1::Refused { name, message }))
             if explain::is_denied(status) || QUOTAS.contains(&name.as_str()) =>
         {
-            Outcome::Denied(AdminError::Refused { name, message })
+            Outcome::Denied(refused(name, message))
         }
         // Any other named rejection was decided before the request was proposed to Raft.
-        (_, Some(v1::Refused { name, message })) => {
-            Outcome::Final(AdminError::Refused { name, message })
-        }
+        (_, Some(v1::Refused { name, message })) => Outcome::Final(refused(name, message)),
         (Code::InvalidArgument | Code::OutOfRange, None) => {
             Outcome::Final(AdminError::Invalid { message })
         }
@@ -184,7 +195,7 @@ pub(super) fn classify(status: &Status) -> Outcome {
             None,
         ) => {
             let name = format!("{:?}", status.code());
-            Outcome::Final(AdminError::Refused { name, message })
+            Outcome::Final(refused(name, message))
         }
         (Code::Unimplemented, None) => Outcome::NotDone(UNSUPPORTED.to_owned()),
         (
@@ -209,10 +220,7 @@ mod tests {
 
     #[test]
     fn rejection_name_is_read_from_the_status_details() {
-        let refused = Outcome::Final(AdminError::Refused {
-            name: "NotRegistered".into(),
-            message: "start it".into(),
-        });
+        let refused = Outcome::Final(AdminError::refused("NotRegistered", "start it"));
         for code in [
             Code::FailedPrecondition,
             Code::NotFound,
@@ -223,7 +231,7 @@ mod tests {
             assert_eq!(classify(&with_details(code)), refused, "{code:?}");
         }
         let bare = Status::failed_precondition("text");
-        let Outcome::Final(AdminError::Refused { name, message }) = classify(&bare) else {
+        let Outcome::Final(AdminError::Refused { name, message, .. }) = classify(&bare) else {
             panic!("{bare:?} is a refusal without a name");
         };
         assert_eq!((&*name, &*message), ("FailedPrecondition", "text"));

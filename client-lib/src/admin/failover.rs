@@ -7,9 +7,7 @@ use std::{
     time::Duration,
 };
 
-use annulus_proto::grpc::{
-    REASON_METADATA, STANDARD_ERRORS, WRONG_CLUSTER, error_metadata, require_cluster,
-};
+use annulus_proto::grpc::{REASON_METADATA, STANDARD_ERRORS, WRONG_CLUSTER, require_cluster};
 use annulus_ring::{ClusterId, Endpoint};
 use futures::{
     FutureExt as _, StreamExt as _, TryFutureExt as _, future::BoxFuture, stream::FuturesUnordered,
@@ -18,7 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Request, Response, Status, metadata::MetadataValue, transport::Channel};
 
 use super::{
-    AdminClient, AdminError, ErrorDetails, ErrorLog,
+    AdminClient, AdminError, ErrorDetails,
     error::{NOT_INITIALISED, Outcome, classify, list},
     pauses::Pauses,
 };
@@ -129,23 +127,20 @@ impl Tried {
             )
         };
         let name = name.to_owned();
-        Some(AdminError::Refused { name, message })
+        Some(AdminError::refused(name, message))
     }
 
-    fn into_error(self, mode: CallMode, log: &ErrorLog) -> AdminError {
+    fn into_error(self, mode: CallMode) -> AdminError {
         let tried = self.last.into_iter().collect();
-        let error = if self.may_be_done && mode != CallMode::Read {
-            AdminError::Unknown { tried }
-        } else {
-            AdminError::Unavailable { tried }
-        };
-        let details = ErrorDetails {
+        if self.may_be_done && mode != CallMode::Read {
+            return AdminError::Unknown { tried };
+        }
+        let details = Box::new(ErrorDetails {
             handshake_failed: self.no_handshake,
             wrong_role: self.wrong_role,
             ..ErrorDetails::default()
-        };
-        log.record(&error, details);
-        error
+        });
+        AdminError::Unavailable { tried, details }
     }
 }
 
@@ -230,7 +225,7 @@ impl AdminClient {
                         tried.note(endpoint, outcome);
                     }
                     if mode == CallMode::Once && tried.may_be_done {
-                        return Err(tried.into_error(mode, &self.errors));
+                        return Err(tried.into_error(mode));
                     }
                     // Cluster initialization returns only after every reachable server knows the cluster. So
                     // if all servers say "not initialized", a retry would get the same rejection.
@@ -243,7 +238,7 @@ impl AdminClient {
                         let ceiling = pauses.next_ceiling(started.elapsed(), tried.running);
                         next_at = Some(Instant::now() + self.random.up_to(ceiling));
                     } else if next_at.is_none() && in_flight.is_empty() {
-                        return Err(tried.into_error(mode, &self.errors));
+                        return Err(tried.into_error(mode));
                     }
                 }
                 () = until(next_at) => {
@@ -257,7 +252,7 @@ impl AdminClient {
                     };
                     if (rounds > 1 || queue.is_empty()) && deadline.left() <= reserve {
                         if in_flight.is_empty() {
-                            return Err(tried.into_error(mode, &self.errors));
+                            return Err(tried.into_error(mode));
                         }
                         queue.clear();
                         (rounds, next_at) = (usize::MAX, None);
@@ -290,7 +285,7 @@ impl AdminClient {
                             tried.note(endpoint, Outcome::NotDone(why));
                         }
                     }
-                    return Err(tried.into_error(mode, &self.errors));
+                    return Err(tried.into_error(mode));
                 }
             }
         }
@@ -339,7 +334,7 @@ impl AdminClient {
                 self.endpoints.record_success(endpoint);
                 return Ok(answer);
             }
-            Ok(Err(status)) => self.classify_and_log(&status),
+            Ok(Err(status)) => classify(&status),
             Err(_) => self.timed_out(),
         };
         match outcome {
@@ -347,19 +342,6 @@ impl AdminClient {
             _ => self.give_up_on(endpoint),
         }
         Err(outcome)
-    }
-
-    /// Classifies `status`, and logs the details if it is a rejection.
-    pub(super) fn classify_and_log(&self, status: &Status) -> Outcome {
-        let outcome = classify(status);
-        if let Outcome::Final(error) | Outcome::Denied(error) = &outcome {
-            let details = ErrorDetails {
-                metadata: error_metadata(status),
-                ..ErrorDetails::default()
-            };
-            self.errors.record(error, details);
-        }
-        outcome
     }
 
     /// The outcome of an attempt that got no response in time.

@@ -23,7 +23,7 @@ use tonic::{Request, Status, metadata::MetadataValue, transport::Channel};
 
 use super::{
     AdminClient, AdminError, ErrorDetails, Read,
-    error::Outcome,
+    error::{Outcome, classify},
     failover::{CallMode, Pending},
     wire,
 };
@@ -241,13 +241,11 @@ impl AdminClient {
             self.give_up_on(endpoint);
             tried.push((endpoint.clone(), why.clone()));
         }
-        let error = AdminError::Unavailable { tried };
-        let details = ErrorDetails {
+        let details = Box::new(ErrorDetails {
             unidentified: endpoints,
             ..ErrorDetails::default()
-        };
-        self.errors.record(&error, details);
-        error
+        });
+        AdminError::Unavailable { tried, details }
     }
 
     /// Returns the cluster of the server behind `connection`, which must be `required` if that is set.
@@ -267,7 +265,7 @@ impl AdminClient {
                 )),
                 Some(_) | None => return Ok(found),
             },
-            Ok(Err(status)) => self.classify_and_log(&status),
+            Ok(Err(status)) => classify(&status),
             Err(_) => self.timed_out(),
         };
         self.give_up_on(endpoint);
@@ -347,8 +345,8 @@ fn clusters_differ(clusters: &BTreeMap<ClusterId, BTreeSet<Endpoint>>) -> AdminE
         format!("cluster {cluster} at {}", endpoints.join(", "))
     });
     let each = each.collect::<Vec<_>>().join("; ");
-    AdminError::Refused {
-        name: "ClustersDiffer".to_owned(),
-        message: format!("the endpoints belong to different clusters: {each}"),
-    }
+    AdminError::refused(
+        "ClustersDiffer",
+        format!("the endpoints belong to different clusters: {each}"),
+    )
 }

@@ -42,13 +42,13 @@ impl AdminClient {
                 return Ok(());
             }
         }
-        Err(AdminError::Refused {
-            name: "FeatureLevelTooLow".to_owned(),
-            message: format!(
+        Err(AdminError::refused(
+            "FeatureLevelTooLow",
+            format!(
                 "{settings} need feature level {level}; upgrade every server and \
                  agent, then run `annulus cluster upgrade finalize`"
             ),
-        })
+        ))
     }
 
     /// The feature level, and the version of every server and agent.

@@ -634,7 +634,7 @@ async fn endpoint_of_another_service_is_skipped_and_named_in_the_error() {
             .cluster_status(Read::Local)
             .await
             .unwrap_err();
-        let AdminError::Unavailable { tried } = &error else {
+        let AdminError::Unavailable { tried, .. } = &error else {
             panic!("{error:?}")
         };
         assert_eq!(tried[0].0.as_str(), web);
@@ -672,7 +672,7 @@ async fn error_lists_every_endpoint_when_all_servers_are_down() {
             .await
             .unwrap_err(),
     ] {
-        let AdminError::Unavailable { tried } = &error else {
+        let AdminError::Unavailable { tried, .. } = &error else {
             panic!("{error:?}")
         };
         assert_eq!(tried.len(), 3);
@@ -879,7 +879,7 @@ async fn uninitialized_cluster_is_reported_without_retries() {
     let (admin, address, _three) = Admin::start(move |_| not_yet()).await;
     let patient = client(&[&address], 0).with_deadline(Duration::from_secs(600));
     let error = patient.join_node(join()).await.unwrap_err();
-    let AdminError::Refused { name, message } = &error else {
+    let AdminError::Refused { name, message, .. } = &error else {
         panic!("{error:?}")
     };
     assert_eq!(

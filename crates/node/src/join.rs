@@ -166,14 +166,14 @@ pub async fn request(admin: &AdminClient, ring: &RingName, node: &NodeId) -> Res
         }
         Err(AdminError::Refused { name, .. }) if name == "AlreadyMember" => Ok(None),
         // The usual advice is to retry with --accept, which a daemon does not have.
-        Err(AdminError::Refused { name, message })
+        Err(AdminError::Refused { name, message, .. })
             if ["CarriesAll", "ForeignKeys", "NotEnoughMemory"].contains(&name.as_str()) =>
         {
             let next = format!("to proceed anyway, run `annulus node join {ring} {node} --accept`");
             Err(Failure::rejected(&name, &message, &next))
         }
         // This passes once the agent has reached the leader and its store, so callers retry.
-        Err(AdminError::Refused { name, message }) if name == "KeysUnknown" => {
+        Err(AdminError::Refused { name, message, .. }) if name == "KeysUnknown" => {
             Err(Failure::new(Kind::Unavailable, message, ""))
         }
         Err(error) => Err(error.into()),

@@ -230,10 +230,10 @@ async fn commit(
     };
     let committed = async {
         if admin.ring(name, Read::Linearizable).await?.layout_epoch != layout_epoch {
-            return Err(AdminError::Refused {
-                name: "StaleTarget".to_owned(),
-                message: format!("the layout of ring {name} keeps changing"),
-            });
+            return Err(AdminError::refused(
+                "StaleTarget",
+                format!("the layout of ring {name} keeps changing"),
+            ));
         }
         let request = v1::PlanRequest {
             accept,

@@ -21,7 +21,7 @@ async fn server_of(cluster: Option<ClusterId>) -> (Admin, String, JoinHandle<()>
 
 fn refusal(error: AdminError) -> (String, String) {
     match error {
-        AdminError::Refused { name, message } => (name, message),
+        AdminError::Refused { name, message, .. } => (name, message),
         error => panic!("{error:?}"),
     }
 }
