@@ -4,7 +4,7 @@ pub mod survey;
 
 use std::{sync::Arc, time::Duration};
 
-pub use annulus_cli_base::admin::{failure, released};
+pub use annulus_cli_base::admin::failure;
 use annulus_client::{AdminClient, AdminError, Client, admin::Read};
 use annulus_proto::{snapshot::DecodeError, v1};
 use annulus_ring::{Placement, RingName, Snapshot};

@@ -4,7 +4,6 @@ use annulus_control_plane::health;
 use annulus_proto::{convert, v1};
 
 use crate::{
-    admin::released,
     input::slots,
     output::{
         hints,
@@ -36,10 +35,7 @@ impl From<v1::ClusterStatus> for ClusterView {
             voter: server.voter,
             matched_index: server.matched_index.map(Into::into),
             heard_ms_ago: server.heard_ms_ago.map(Into::into),
-            probe_timed_out: server.probe_timed_out.unwrap_or_else(|| {
-                let trouble = server.trouble.as_deref();
-                trouble.is_some_and(released::probe_timed_out)
-            }),
+            probe_timed_out: server.probe_timed_out.unwrap_or_default(),
             trouble: server.trouble,
             diverged: server.diverged,
             tls: server.tls.map(Into::into),
@@ -49,7 +45,7 @@ impl From<v1::ClusterStatus> for ClusterView {
             freshness: status.freshness.unwrap_or_default().into(),
             leader_id: led.then(|| status.leader_id.into()),
             leader_endpoint: Some(status.leader_endpoint).filter(|endpoint| !endpoint.is_empty()),
-            feature_level: annulus_ring::FeatureLevel::from_wire(status.feature_level).0,
+            feature_level: status.feature_level,
             term: status.term.into(),
             last_log_index: status.last_log_index.into(),
             watchers: status.watchers,
@@ -83,12 +79,6 @@ impl From<v1::RingStatus> for RingView {
             .flat_map(|it| &mut it.waiting_for);
         let reasons = ring.changes.iter_mut().map(|change| &mut change.reason);
         hints::fill_all(waits.chain(reasons).chain(&mut ring.warnings), &ring.ring);
-        if !ring.conditions_known {
-            ring.conditions = released::conditions(&ring);
-        }
-        for node in ring.nodes.iter_mut().filter(|one| one.data_loss.is_none()) {
-            node.data_loss = node.problem.as_deref().and_then(released::data_loss);
-        }
         let is_judged_by_leader = Health::from_wire(ring.health).is_some();
         let is_from_leader =
             ring.conditions_known || ring.freshness.is_some_and(|it| it.linearizable);
@@ -125,11 +115,7 @@ impl From<v1::RingStatus> for RingView {
             layout_epoch: ring.layout_epoch.into(),
             checksum: hex::encode(&ring.checksum),
             slot_bits: ring.slot_bits,
-            strategy: match ring.layout.as_str() {
-                // Version 0.1.0 does not send it.
-                "" => "slots".to_owned(),
-                _ => ring.layout,
-            },
+            strategy: ring.layout,
             tokens: ring.tokens,
             transitions_left: ring.transitions_left,
             hash: ring.hash,
@@ -247,7 +233,7 @@ impl From<v1::ChangeStatus> for ChangeView {
             Ok(v1::ChangeState::Unspecified) | Err(_) => ChangeState::Unknown,
         };
         Self {
-            replacement: (change.replacement.clone()).or_else(|| released::replacement(&change)),
+            replacement: change.replacement.clone(),
             id: change.id.into(),
             kind: ChangeKind::of(&change.kind),
             node: change.node,

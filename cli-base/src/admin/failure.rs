@@ -1,14 +1,10 @@
 //! Turns an [`AdminError`] into a message, a next step and an exit code.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, LazyLock},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_client::AdminError;
 use annulus_membership::rejection::cause;
 
-use super::released;
 use crate::exit::{Failure, Kind};
 
 /// The advice to print after a malformed response.
@@ -42,11 +38,7 @@ pub fn handshake_advice(error: &AdminError) -> &'static str {
 /// A rejection's key-value details: the `node` and `slots` that it concerns, and a `cause` code that
 /// refines its reason.
 pub fn metadata(error: &AdminError) -> BTreeMap<String, String> {
-    let mut metadata = error.details().metadata;
-    if let AdminError::Refused { name, message, .. } = error {
-        released::complete_metadata(name, message, &mut metadata);
-    }
-    metadata
+    error.details().metadata
 }
 
 /// Lists each server's last error, without the error kind, which the caller prints.

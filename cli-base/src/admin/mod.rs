@@ -1,7 +1,6 @@
 //! Builds the clients of the control plane from the global options.
 
 pub mod failure;
-pub mod released;
 
 use std::{sync::Arc, time::Duration};
 
