@@ -239,7 +239,7 @@ impl AdminClient {
     }
 
     /// [`Self::init_cluster`] at the given feature level; by default the highest that all the
-    /// servers support. A lower level admits older agents.
+    /// servers support. Level 7 admits agents of 0.6.0.
     ///
     /// # Errors
     /// As [`Self::init_cluster`]; `FeatureLevelDiffers` if the cluster runs at another level.
@@ -261,12 +261,12 @@ impl AdminClient {
         let (endpoint, answer) = self
             .ask(CallMode::Once, request, wire::init_cluster)
             .await?;
-        let found = FeatureLevel::from_wire(answer.feature_level);
+        let found = FeatureLevel(answer.feature_level);
         if let Some(requested) = level.filter(|requested| *requested != found) {
             return Err(AdminError::refused(
                 "FeatureLevelDiffers",
                 format!(
-                    "the cluster is running at feature level {found}, not {requested}: it already existed, or a server is too old. A level cannot be lowered; `annulus cluster upgrade finalize` raises it"
+                    "the cluster is running at feature level {found}, not {requested}: it already existed. A level cannot be lowered; `annulus cluster upgrade finalize` raises it"
                 ),
             ));
         }
@@ -419,8 +419,7 @@ impl AdminClient {
         Ok((snapshot, bytes))
     }
 
-    /// Creates a ring. An external ring, hash tags or a layout other than `slots` cost an extra read, to check
-    /// the feature level.
+    /// Creates a ring.
     ///
     /// # Errors
     /// [`AdminError`], as for every mutation. After [`AdminError::Refused`], [`AdminError::Invalid`] or
@@ -431,14 +430,6 @@ impl AdminClient {
         mut request: v1::CreateRingRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
         self.ensure_request_id(&mut request.request_id);
-        self.check_layout_support(&request.layout, request.tokens)
-            .await?;
-        if request.hash_tags {
-            self.check_support("hash tags", upgrade::LAYOUTS).await?;
-        }
-        if request.external {
-            self.check_external_support().await?;
-        }
         self.mutate(request, wire::create_ring).await
     }
 
@@ -451,9 +442,6 @@ impl AdminClient {
         mut request: v1::FoundRingRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
         self.ensure_request_id(&mut request.request_id);
-        if request.map.is_some() {
-            self.check_external_support().await?;
-        }
         self.mutate(request, wire::found_ring).await
     }
 
@@ -563,8 +551,6 @@ impl AdminClient {
         mut request: v1::ConvertRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
         self.ensure_request_id(&mut request.request_id);
-        self.check_layout_support(request.layout(), request.tokens)
-            .await?;
         self.mutate(request, wire::convert_ring).await
     }
 

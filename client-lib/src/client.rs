@@ -345,7 +345,7 @@ impl Client {
     /// Tells the operator what keeps this program from using the ring. `annulus check` warns with the first
     /// 512 characters until you pass `None` or the client stops, so include no secret.
     ///
-    /// A change is sent within a second, if the client has a snapshot and a server of 0.4.0 or later.
+    /// A change is sent within a second, if the client has a snapshot.
     pub fn report_problem(&self, problem: Option<String>) {
         self.shared.status_cell.set_problem(problem);
     }

@@ -11,8 +11,6 @@ mod revert;
 #[cfg(test)]
 mod tests;
 
-use annulus_membership::Feature;
-use annulus_ring::FeatureLevel;
 use std::{path::PathBuf, time::Duration};
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
@@ -32,7 +30,7 @@ use super::{
         submit::{Submitted, keep_running, submit, wait_for_all},
     },
     ring::{
-        create::{bootstrap_request, exclusive_unsupported, once_initialized},
+        create::{bootstrap_request, once_initialized},
         redis, warm_up,
     },
 };
@@ -122,11 +120,6 @@ async fn reconcile(
         once_initialized(|| admin.cluster_status_with(Read::Linearizable, v1::RingDetail::Omitted))
             .await?;
     check_cluster(file, &hex::encode(&cluster.cluster_id))?;
-    let level = FeatureLevel::from_wire(cluster.feature_level);
-    let check = |difference: &Difference| {
-        check_level(difference, level)?;
-        check_confirmed(args, difference)
-    };
     let (mut lines, mut notes) = (Vec::new(), Vec::new());
 
     if let Some(rings) = rings_unless_found(admin, name).await? {
@@ -137,15 +130,11 @@ async fn reconcile(
             }
             notes.push(format!("ring {name} did not exist{doubt}"));
         }
-        if file.is_exclusive() && !Feature::ExclusiveRings.is_in(level) {
-            return Err(exclusive_unsupported(name));
-        }
         let (request, difference) = creation(file, args.accept)?;
         if args.dry_run {
-            check_level(&difference, level)?;
             return Ok(preview(args, file, difference, None));
         }
-        check(&difference)?;
+        check_confirmed(args, &difference)?;
         match admin.create_ring(request).await {
             // Another run was faster.
             Err(AdminError::Refused { name, .. }) if name == "RingExists" => {}
@@ -163,7 +152,6 @@ async fn reconcile(
     let mut ring = Projection::read(admin, name).await?;
     if args.dry_run {
         let difference = compare(file, &ring, args.accept)?;
-        check_level(&difference, level)?;
         return Ok(preview(args, file, difference, Some(&ring)));
     }
     if !ring.view.founded {
@@ -173,14 +161,13 @@ async fn reconcile(
         if !ring.view.is_external() {
             // The initial members may need it to start.
             let early = compare::self_service(file, &ring);
-            check_level(&early, level)?;
             set_self_service(admin, name, early.self_service).await?;
             lines.extend(early.lines);
             ring = Projection::read(admin, name).await?;
             ring = wait_for_nodes(global, admin, file, ring).await?;
         }
         let mut difference = compare(file, &ring, args.accept)?;
-        check(&difference)?;
+        check_confirmed(args, &difference)?;
         lines.extend(declare(admin, &difference).await?);
         if let Some(loss) = difference.removal_loss.take() {
             // The ring has no state yet. After the bootstrap, this setting would need --accept.
@@ -213,7 +200,7 @@ async fn reconcile(
     }
     while ring.view.founded {
         let mut difference = compare(file, &ring, args.accept)?;
-        check(&difference)?;
+        check_confirmed(args, &difference)?;
         let Some(join) = revert::abortable_join(&ring, &difference)? else {
             lines.extend(declare(admin, &difference).await?);
             break;
@@ -240,7 +227,7 @@ async fn reconcile(
     let Submitted { ring, accepted } =
         submit(global, admin, name, args.detach, args.accept, |ring| {
             difference = compare(file, ring, args.accept)?;
-            check(&difference)?;
+            check_confirmed(args, &difference)?;
             Ok(difference.changes.clone())
         })
         .await?;
@@ -432,54 +419,6 @@ fn unknown_ring(name: &RingName, doubt: &str) -> Failure {
             command_with(&["--create".to_owned()])
         ),
     )
-}
-
-fn check_level(difference: &Difference, level: FeatureLevel) -> Result {
-    let times = &difference.times;
-    let needing = [
-        times.soak,
-        times.grace,
-        times.suspect_after,
-        times.down_after,
-    ];
-    let changes = [
-        (
-            difference.warm_up.is_some(),
-            Feature::WarmUpChanges,
-            "warm_up or hit_ratio",
-        ),
-        (
-            difference.balance_by.is_some(),
-            Feature::BalanceMeasures,
-            "balance_by",
-        ),
-        (
-            difference.self_service.is_some(),
-            Feature::SelfService,
-            "self_service",
-        ),
-        (
-            difference.balance.is_some(),
-            Feature::Balancing,
-            "balance or balance_every",
-        ),
-        (
-            needing.iter().any(Option::is_some),
-            Feature::TimeSettings,
-            "soak, grace, suspect_after or down_after",
-        ),
-    ];
-    let mut missing = changes
-        .into_iter()
-        .filter(|(differs, feature, _)| *differs && !feature.is_in(level));
-    let Some((_, feature, keys)) = missing.next() else {
-        return Ok(());
-    };
-    Err(Failure::rejected(
-        "FeatureLevelTooLow",
-        &format!("changing {keys} needs feature level {}", feature.level()),
-        "raise the level with `annulus cluster upgrade finalize`",
-    ))
 }
 
 /// The members that would lose their slots although the command line does not name them.

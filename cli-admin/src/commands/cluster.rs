@@ -33,7 +33,7 @@ pub enum ClusterCommand {
         /// Servers as ID=HOST:PORT [default: the endpoints, numbered from 1]
         #[arg(value_name = "ID=HOST:PORT", value_parser = parse_server)]
         servers: Vec<(u64, String)>,
-        /// Start at this feature level, to admit older agents [default: the highest that all servers support]
+        /// Start at this feature level; 7 admits agents of 0.6.0 [default: the highest that all servers support]
         #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u32).range(1..))]
         feature_level: Option<u32>,
     },

@@ -19,15 +19,7 @@ impl AdminClient {
             ring: ring.to_string(),
             mode: read.into(),
         };
-        match self.read(request, wire::list_changes).await {
-            Err(error) if error.is_unsupported_by_any() => {
-                let v1::RingStatus {
-                    freshness, changes, ..
-                } = self.ring(ring, read).await?;
-                Ok(v1::ListChangesResponse { freshness, changes })
-            }
-            result => result,
-        }
+        self.read(request, wire::list_changes).await
     }
 
     /// Waits until a change is done, aborted or refused; check the returned state. The client's
@@ -50,21 +42,7 @@ impl AdminClient {
             timeout_ms: u64::try_from(period.as_millis().max(10)).ok(),
         };
         loop {
-            let status = match self.read(request.clone(), wire::wait_change).await {
-                Err(error) if error.is_unsupported_by_any() => {
-                    tokio::time::sleep(period).await;
-                    let request = v1::ExplainChangeRequest {
-                        ring: ring.to_string(),
-                        mode: Read::Linearizable.into(),
-                        change_id,
-                    };
-                    self.explain_change(request)
-                        .await?
-                        .change
-                        .unwrap_or_default()
-                }
-                result => result?,
-            };
+            let status = self.read(request.clone(), wire::wait_change).await?;
             if !matches!(
                 status.state(),
                 v1::ChangeState::Queued | v1::ChangeState::Running
@@ -78,7 +56,7 @@ impl AdminClient {
     /// confirm the loss. O(slots x rf) on the server.
     ///
     /// # Errors
-    /// As [`Self::ring`]. At least one server must be newer than 0.1.0.
+    /// As [`Self::ring`].
     pub async fn slots_at_risk(
         &self,
         ring: &RingName,

@@ -3,18 +3,10 @@
 use std::time::Duration;
 
 use annulus_proto::{MAX_CLAIM_WAIT_MS, v1};
-use annulus_ring::FeatureLevel;
 
 use super::{AdminClient, AdminError, wire};
 
-/// The level that introduced external rings.
-const EXTERNAL_RINGS: FeatureLevel = FeatureLevel(5);
-
 impl AdminClient {
-    pub(super) async fn check_external_support(&self) -> Result<(), AdminError> {
-        self.check_support("external rings", EXTERNAL_RINGS).await
-    }
-
     /// Declares a node of an external ring, or changes its address.
     ///
     /// # Errors

@@ -35,7 +35,7 @@ impl AdminClient {
     /// Has a connected member run a task, such as a scrub. Takes up to a heartbeat interval.
     ///
     /// # Errors
-    /// As [`Self::create_ring`]. The leader and the node must be newer than 0.2.0.
+    /// As [`Self::create_ring`].
     pub async fn run_node_task(
         &self,
         mut request: v1::NodeTaskRequest,

@@ -27,9 +27,6 @@ impl AdminClient {
         mut request: v1::AdoptRingRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
         self.ensure_request_id(&mut request.request_id);
-        if request.dry_run || !request.surveys.is_empty() {
-            self.check_external_support().await?;
-        }
         self.mutate(request, wire::adopt_ring).await
     }
 }

@@ -11,7 +11,6 @@ use std::{
 use annulus_client::{AdminClient, AdminConfig, AdminError, Dial, DialSettings, admin::Read};
 use annulus_proto::v1;
 use annulus_ring::{ClusterId, Epoch, RingName};
-use prost::Message as _;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpListener,
@@ -931,25 +930,6 @@ async fn admin_client_rejects_a_corrupt_snapshot() {
 }
 
 #[tokio::test]
-async fn the_client_requests_a_layout_other_than_slots_only_if_the_cluster_supports_it() {
-    let (admin, address, _server) = Admin::start(done).await;
-    let client = client(&[&address], 0);
-    let request = |layout: &str| v1::CreateRingRequest {
-        layout: layout.to_owned(),
-        ..Default::default()
-    };
-    client.create_ring(request("tokens")).await.unwrap_err();
-    let tagged = v1::CreateRingRequest {
-        hash_tags: true,
-        ..request("slots")
-    };
-    client.create_ring(tagged).await.unwrap_err();
-    assert_eq!(admin.calls(), 0);
-    client.create_ring(request("slots")).await.unwrap();
-    assert_eq!(admin.calls(), 1);
-}
-
-#[tokio::test]
 async fn a_read_retries_through_an_election() {
     let electing = annulus_proto::grpc::error(Code::Unavailable, "NoLeader", "wait", [].into());
     let respond = move |call| {
@@ -963,18 +943,6 @@ async fn a_read_retries_through_an_election() {
     let client = client(&[&address], 0).with_deadline(Duration::from_secs(60));
     client.rings(Read::Linearizable).await.unwrap();
     assert!(admin.calls() > 8);
-}
-
-#[tokio::test]
-async fn listing_and_awaiting_changes_also_works_with_older_servers_that_lack_those_rpcs() {
-    let (_, address, _server) = Admin::start(done).await;
-    let (client, ring) = (client(&[&address], 0), RingName::new(RING).unwrap());
-    assert_eq!(
-        client.changes(&ring, Read::Local).await.unwrap().changes,
-        []
-    );
-    let change = client.wait_change(&ring, 1).await.unwrap();
-    assert_eq!(change.state(), v1::ChangeState::Done);
 }
 
 #[tokio::test]

@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 
 	annulus "annulus.invalid/client"
@@ -159,14 +158,7 @@ func (c *Client) Wait(ctx context.Context, ring string, changeID uint64) (*annul
 func (c *Client) poll(ctx context.Context, ring string, changeID uint64) (*annulusv1.ChangeStatus, error) {
 	period := min(time.Second, c.timeout/4)
 	request := &annulusv1.WaitChangeRequest{Ring: ring, ChangeId: changeID, TimeoutMs: new(uint64(period.Milliseconds()) + 1)}
-	change, err := read(ctx, c, annulusv1.AdminClient.WaitChange, request)
-	if e, ok := errors.AsType[*Error](err); !ok || e.Code != codes.Unimplemented {
-		return change, err
-	}
-	// Version 0.1.0 has no WaitChange.
-	dial.Sleep(ctx, period)
-	explained, err := read(ctx, c, annulusv1.AdminClient.ExplainChange, &annulusv1.ExplainChangeRequest{Ring: ring, ChangeId: changeID})
-	return explained.GetChange(), err
+	return read(ctx, c, annulusv1.AdminClient.WaitChange, request)
 }
 
 // SyncServers learns the current servers, which the client tries when the configured ones fail. A

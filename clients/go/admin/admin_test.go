@@ -61,8 +61,8 @@ func (s *fakeServer) GetClusterStatus(_ context.Context, request *annulusv1.Clus
 	return &annulusv1.ClusterStatus{ClusterId: bytes.Repeat([]byte{1 + s.cluster}, 16)}, nil
 }
 
-func (s *fakeServer) ExplainChange(_ context.Context, request *annulusv1.ExplainChangeRequest) (*annulusv1.ExplainChangeResponse, error) {
-	return &annulusv1.ExplainChangeResponse{Change: &annulusv1.ChangeStatus{State: annulusv1.ChangeState(request.ChangeId)}}, nil
+func (s *fakeServer) WaitChange(_ context.Context, request *annulusv1.WaitChangeRequest) (*annulusv1.ChangeStatus, error) {
+	return &annulusv1.ChangeStatus{State: annulusv1.ChangeState(request.ChangeId)}, nil
 }
 
 func connect(t *testing.T, timeout time.Duration, servers ...*fakeServer) *Client {
@@ -149,7 +149,7 @@ func TestAReadFromADeadClusterFailsBeforeItsTimeout(t *testing.T) {
 	}
 }
 
-func TestWaitReportsHowAChangeEndedOnAServerWithoutWaitChange(t *testing.T) {
+func TestWaitReportsHowAChangeEnded(t *testing.T) {
 	for state, expected := range map[annulusv1.ChangeState]error{
 		annulusv1.ChangeState_CHANGE_STATE_DONE:    nil,
 		annulusv1.ChangeState_CHANGE_STATE_ABORTED: ErrChangeAborted,

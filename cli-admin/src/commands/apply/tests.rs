@@ -24,6 +24,7 @@ fn status() -> v1::RingStatus {
         ..Default::default()
     };
     v1::RingStatus {
+        layout: "slots".to_owned(),
         ring: "users".to_owned(),
         kind: "durable".to_owned(),
         hash: "xxh3-64".to_owned(),
@@ -239,7 +240,7 @@ fn the_redis_key_changes_no_omitted_setting_of_an_existing_ring() {
 }
 
 #[test]
-fn a_file_changes_a_caches_warm_up_from_feature_level_5() {
+fn a_file_changes_a_caches_warm_up() {
     let cache = v1::RingStatus {
         kind: "cache".to_owned(),
         warm_up: Some(v1::WarmUp {
@@ -256,11 +257,6 @@ fn a_file_changes_a_caches_warm_up_from_feature_level_5() {
     ] {
         let found = difference(settings, "", cache.clone()).expect(settings);
         assert_eq!(found.warm_up, expected);
-        assert_eq!(
-            check_level(&found, FeatureLevel(4)).is_ok(),
-            expected.is_none()
-        );
-        assert!(check_level(&found, FeatureLevel(5)).is_ok());
     }
     for (settings, ring, expected) in [
         ("warm_up = '1s'", &status(), "only to cache rings"),
@@ -289,7 +285,7 @@ fn a_file_balances_by_size_only_a_cache_with_one_replica() {
     let create = |rf: u8| creation(&file(&format!("{settings}\nrf = {rf}"), ""), false);
     let (_, created) = create(1).expect("valid");
     assert_eq!(created.balance_by, Some(Measure::Bytes));
-    assert!(check_level(&created, FeatureLevel(4)).is_err() && create(3).is_err());
+    assert!(create(3).is_err());
 }
 
 #[test]
@@ -315,10 +311,6 @@ fn a_file_sets_the_balancers_mode_and_round_and_keeps_the_one_it_omits() {
         };
         let found = difference(settings, "", ring).expect(settings);
         assert_eq!(found.balance, expected.map(|(mode, ms)| (mode, Time(ms))));
-        assert_eq!(
-            check_level(&found, FeatureLevel(2)).is_ok(),
-            expected.is_none()
-        );
     }
     let exclusive = file("exclusive = true\nbalance = 'suggest'", "");
     let (_, created) = creation(&exclusive, false).expect("valid");
@@ -430,10 +422,6 @@ fn self_service_is_printed_and_compared() {
         assert_eq!(printed.self_service, found);
         let found = difference(&format!("self_service = {wanted}"), "", ring).expect("comparable");
         assert_eq!(found.self_service, expected);
-        assert_eq!(
-            check_level(&found, FeatureLevel(3)).is_ok(),
-            expected.is_none()
-        );
     }
 }
 

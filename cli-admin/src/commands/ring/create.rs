@@ -191,15 +191,6 @@ pub fn bootstrap_request(ring: &RingName, nodes: &[NodeId], accept: bool) -> v1:
     }
 }
 
-/// The failure of a request for an exclusive ring in a cluster that does not support the mode.
-pub fn exclusive_unsupported(ring: &RingName) -> Failure {
-    Failure::rejected(
-        "FeatureLevelTooLow",
-        &format!("ring {ring} was not created: an exclusive ring needs feature level 3"),
-        "upgrade the servers, then run `annulus cluster upgrade finalize`",
-    )
-}
-
 /// Rejects the flags that contradict `mode`, which is `--exclusive` or `--redis`.
 fn check_implied(args: &CreateArgs, mode: &str) -> Result {
     let (flag, found, expected) = if args.kind != Kind::Cache {
@@ -257,15 +248,8 @@ pub(super) async fn create(global: &Global, admin: &AdminClient, args: &CreateAr
         check_implied(args, "--exclusive")?;
     } else if args.redis {
         check_implied(args, "--redis")?;
-        redis::check_level(admin).await?;
     }
-    let created = match once_initialized(|| admin.create_ring(create_request(args))).await {
-        // An older server sees a cache ring with a safety window.
-        Err(AdminError::Refused { name, .. }) if args.exclusive && name == "NotDurable" => {
-            return Err(exclusive_unsupported(&args.ring));
-        }
-        created => created?,
-    };
+    let created = once_initialized(|| admin.create_ring(create_request(args))).await?;
     if args.redis
         && let Err(failure) = redis::enable_auto_remove(admin, &args.ring).await
     {

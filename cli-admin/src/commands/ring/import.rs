@@ -24,7 +24,6 @@ pub(super) async fn bootstrap(
     let map = table::read(path, hint, Map::parse)?;
     let path = path.display();
     let status = admin.ring(ring, Read::Linearizable).await?;
-    // An older server would ignore the map, and bootstrap the ring without it.
     if status.external.is_none() {
         return Err(Failure::rejected(
             "NotExternal",

@@ -1,36 +1,15 @@
 //! The settings for a ring of Redis servers: `ring create --redis`, and `redis = true` in a ring file.
 
 use annulus_client::{AdminClient, admin::Read};
-use annulus_membership::Feature;
 use annulus_proto::v1;
-use annulus_ring::{FeatureLevel, RingName};
+use annulus_ring::RingName;
 
-use super::create::once_initialized;
-use crate::exit::{Failure, Result};
+use crate::exit::Result;
 
 /// The time limit of the warm-up.
 pub const WARM_UP_MS: u64 = 600_000;
 /// How long a server is down before it is removed automatically.
 pub const AUTO_REMOVE_MS: u64 = 5_000;
-
-/// Refuses a cluster that would create the ring and then reject its automatic removal.
-pub(super) async fn check_level(admin: &AdminClient) -> Result {
-    let cluster =
-        once_initialized(|| admin.cluster_status_with(Read::Linearizable, v1::RingDetail::Omitted))
-            .await?;
-    let (level, needed) = (
-        FeatureLevel::from_wire(cluster.feature_level),
-        Feature::QuickRemoval.level(),
-    );
-    if level >= needed {
-        return Ok(());
-    }
-    Err(Failure::rejected(
-        "FeatureLevelTooLow",
-        &format!("--redis needs feature level {needed}, but the cluster is at level {level}"),
-        "upgrade the servers, then run `annulus cluster upgrade finalize`",
-    ))
-}
 
 /// Turns on automatic removal, which is not part of the request that creates a ring.
 pub async fn enable_auto_remove(admin: &AdminClient, ring: &RingName) -> Result {

@@ -84,7 +84,6 @@ pub(super) async fn end(global: &Global, admin: &AdminClient, args: &RecoverArgs
         .as_deref()
         .map(|path| read(path, ring))
         .transpose()?;
-    // This also rules out an older server, which would ignore `dry_run`.
     let (task, _) = survey_task(admin, ring).await?;
     if flags.no_mover {
         check_no_task_ran(admin, ring).await?;
