@@ -14,18 +14,9 @@ impl Build {
         }
     }
 
-    /// The build to assume for a peer that reports none, which only version 0.1.0 does.
-    #[must_use]
-    pub fn unreported() -> Self {
-        Self {
-            version: "0.1.0".to_owned(),
-            max_feature_level: FeatureLevel::FIRST.0,
-        }
-    }
-
     /// The highest level that the binary supports.
     #[must_use]
     pub fn level(&self) -> FeatureLevel {
-        FeatureLevel::from_wire(self.max_feature_level)
+        FeatureLevel(self.max_feature_level).max(FeatureLevel::FIRST)
     }
 }

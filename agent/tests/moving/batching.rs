@@ -1,4 +1,4 @@
-//! Reads of many slots share one RPC, with the per-slot RPCs as a fallback.
+//! Reads of many slots share one RPC.
 
 use std::sync::{Arc, Mutex};
 
@@ -22,15 +22,12 @@ use crate::{
 const SLOTS: u32 = 128;
 
 /// Copies and verifies all of b's slots at g. Returns how often each method of b was called.
-async fn transfer(has_batches: bool) -> impl Fn(&str) -> usize {
+async fn transfer() -> impl Fn(&str) -> usize {
     let ring = Ring::with_many_slots(&["a", "b", "g"], SLOTS).await;
     let calls = Arc::new(Mutex::new(Vec::new()));
     let log = calls.clone();
-    let layer = MapRequestLayer::new(move |mut request: http::Request<tonic::body::Body>| {
+    let layer = MapRequestLayer::new(move |request: http::Request<tonic::body::Body>| {
         let method = request.uri().path().rsplit('/').next().unwrap().to_owned();
-        if method == "ReadBatch" && !has_batches {
-            *request.uri_mut() = http::Uri::from_static("/annulus.v1.Peer/Unknown");
-        }
         log.lock().unwrap().push(method);
         request
     });
@@ -61,10 +58,8 @@ async fn transfer(has_batches: bool) -> impl Fn(&str) -> usize {
     };
     let copied = all(|slot| slot.copied.is_some());
     ring.leader.until("g", "every copy", copied).await;
-    if has_batches {
-        let count = calls.lock().unwrap().len();
-        assert!(count < 32, "{count} calls copied {SLOTS} slots");
-    }
+    let count = calls.lock().unwrap().len();
+    assert!(count < 32, "{count} calls copied {SLOTS} slots");
     ring.enter(1, "g", Step::CatchingUp).await;
     let verified = all(|slot| slot.digest.is_some() && slot.attempt == 1);
     ring.leader.until("g", "every digest", verified).await;
@@ -89,17 +84,8 @@ async fn transfer(has_batches: bool) -> impl Fn(&str) -> usize {
 
 #[tokio::test]
 async fn small_slots_share_calls_and_a_large_slot_is_streamed() {
-    let calls = transfer(true).await;
+    let calls = transfer().await;
     assert_eq!(["Pull", "Tail", "Digest"].map(calls), [1, 0, 0]);
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn a_peer_that_does_not_support_batched_reads_is_read_slot_by_slot() {
-    let calls = transfer(false).await;
-    assert_eq!(calls("Pull"), SLOTS as usize - 1);
-    assert!(calls("Digest") >= SLOTS as usize - 1);
-    assert!(calls("ReadBatch") <= 4, "the missing RPC is remembered");
 }
 
 #[tokio::test]

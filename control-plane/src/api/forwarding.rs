@@ -371,18 +371,9 @@ pub(crate) fn troubles(context: &Context, probes: Probes) -> BTreeMap<u64, Troub
         let divergence = servers
             .find(|server| server.diverged)
             .and_then(|server| server.trouble.clone());
-        let level = context.node.shared().level();
-        let too_old = !level.is_first()
-            && answer
-                .as_ref()
-                .is_ok_and(|status| status.feature_level == 0);
         let diverged = divergence.is_some();
         let timed_out = matches!(answer, Err(ProbeError::TimedOut(_)));
-        let text = trouble(id, cluster_id.as_ref(), answer)
-            .or(divergence)
-            .or_else(|| {
-                too_old.then(|| format!("does not support feature level {level}; upgrade it"))
-            })?;
+        let text = trouble(id, cluster_id.as_ref(), answer).or(divergence)?;
         let trouble = Trouble {
             text,
             diverged,

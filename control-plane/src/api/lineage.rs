@@ -70,21 +70,6 @@ pub(super) enum Screened {
     },
 }
 
-/// Infers the generation and epoch of an agent of version 0.1.0, which sends no `Lineage` message. Its
-/// epoch is trusted only if its data-directory ID is registered in this cluster.
-pub(super) fn inferred(context: &Context, hello: &convert::Hello) -> v1::Lineage {
-    context
-        .read_state(|state| {
-            let ring = state.rings.get(&hello.ring)?;
-            (ring.registered(&hello.node_id)?.birth.0 == hello.birth).then(|| v1::Lineage {
-                generation: ring.generation.0,
-                epoch: hello.adopted_epoch.0,
-                ..v1::Lineage::default()
-            })
-        })
-        .unwrap_or_default()
-}
-
 impl Claim {
     pub(super) fn decode(
         context: &Context,

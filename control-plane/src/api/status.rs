@@ -156,7 +156,8 @@ pub(crate) enum ApiError {
     UpgradeBlocked(String),
     /// An agent does not support the committed level.
     #[error(
-        "the cluster is at feature level {level}, and this agent supports up to {supported}; upgrade the agent"
+        "the cluster is at feature level {level}, and this agent supports up to {supported}, as release {release} does; upgrade the agent",
+        release = supported.first_release()
     )]
     AgentTooOld {
         level: FeatureLevel,

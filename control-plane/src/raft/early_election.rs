@@ -26,13 +26,9 @@ pub(super) async fn check(node: &Node) -> Duration {
         return timing.heartbeat_overdue() - silence;
     }
     let (vote, standing) = (node.vote(), node.standing());
-    // At feature level 1 the leader may run version 0.1.0, which relies on its lease to reject commands,
-    // so the lease must not end early.
-    let can_end_lease = !node.shared().level().is_first();
     // openraft would let a learner campaign in a leadership transfer, and win.
     let can_lead = standing.role == Role::Follower && standing.is_voter(node.server_id());
-    let eligible = can_end_lease && can_lead;
-    let Some(leader) = standing.leader.as_ref().filter(|_| eligible) else {
+    let Some(leader) = standing.leader.as_ref().filter(|_| can_lead) else {
         return timing.heartbeat_overdue();
     };
     if leader.id == node.server_id() || !fails_probe(node, leader, vote).await {

@@ -36,10 +36,9 @@ use super::{Shared, Timing, Voter, lock, stored, wire};
 
 /// The metadata field with the recipient's server ID. It keeps a server that took over another's address
 /// from responding in its place.
-pub(super) const TO: &str = "annulus-to";
-/// Replaces [`TO`] above feature level 1. Version 0.1.0 rejects calls without `TO`, which keeps it from
-/// voting and from taking heartbeats as proof that it is up to date.
 pub(super) const TO_SERVER: &str = "annulus-to-server";
+/// Replaces [`TO_SERVER`] in the calls of a 0.6.0 server that has yet to apply its cluster's level.
+pub(super) const TO: &str = "annulus-to";
 /// The sender's committed feature level; absent means 1.
 pub(super) const LEVEL: &str = "annulus-level";
 /// The highest feature level that the sender supports; absent means 1.
@@ -132,7 +131,7 @@ impl Peers {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
         let level = self.shared.level();
-        metadata.insert(if level.is_first() { TO } else { TO_SERVER }, to.into());
+        metadata.insert(TO_SERVER, to.into());
         metadata.insert(LEVEL, level.0.into());
         metadata.insert(MAX_LEVEL, FeatureLevel::NEWEST.0.into());
         if let Some(cluster) = self.cluster.get() {

@@ -420,8 +420,7 @@ impl<'a> Group<'a> {
             .reach(id, endpoint, "start it there with its own data directory")
             .await?;
         let cluster = self.node.log().cluster().id_bytes();
-        // Version 0.1.0 reports no cluster ID.
-        if report.cluster_id.is_some() && report.cluster_id != cluster {
+        if report.cluster_id != cluster {
             let problem = "has lost its data directory; replace it with a server that has a new ID";
             return Err(not_ready(id, endpoint, problem));
         }

@@ -104,10 +104,11 @@ impl RaftService {
         level
             .supported()
             .map_err(|error| newer(&self.node, &error))?;
-        let own = self.node.shared().level();
+        let own = self.node.shared().level().max(FeatureLevel::FLOOR);
         if max_level < own {
             return Err(Status::failed_precondition(format!(
-                "the cluster is at feature level {own}, and the calling server supports up to {max_level}; upgrade it"
+                "the cluster is at feature level {own}, and the calling server supports up to {max_level}, as release {} does; upgrade it",
+                max_level.first_release()
             )));
         }
         Ok(())
@@ -122,7 +123,7 @@ impl RaftService {
             Some(to) => Err(Status::failed_precondition(format!(
                 "this is server {here}, but the request is for server {to}"
             ))),
-            None => Err(Status::invalid_argument(format!("{TO} is missing"))),
+            None => Err(Status::invalid_argument(format!("{TO_SERVER} is missing"))),
         }
     }
 }

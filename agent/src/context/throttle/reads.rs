@@ -3,19 +3,15 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Mutex,
-    time::Duration,
 };
 
 use annulus_proto::v1::{slot_read::Read, slot_result::Outcome};
 use annulus_ring::{Endpoint, NodeId};
-use tokio::{sync::oneshot, time::Instant};
+use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::StreamPermit;
 use crate::types::sync::lock;
-
-/// How long to avoid `ReadBatch` on a peer that lacks it. The peer may be upgraded at any time.
-const RECHECK: Duration = Duration::from_secs(60);
 
 /// Each kind is batched separately, so a tail never waits for a throttled copy or a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,20 +46,15 @@ struct Queue {
 struct State {
     /// A queue exists exactly while it has a sender task.
     queues: BTreeMap<Route, Queue>,
-    unsupported: BTreeMap<NodeId, Instant>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct ReadQueues(Mutex<State>);
 
 impl ReadQueues {
-    /// Queues a read, or drops it if the peer cannot batch. Returns whether to start a sender task.
+    /// Queues a read. Returns whether to start a sender task.
     pub(crate) fn push(&self, route: &Route, read: Queued, max_senders: usize) -> bool {
         let mut state = lock(&self.0);
-        let unsupported = state.unsupported.get(&route.node);
-        if unsupported.is_some_and(|since| since.elapsed() < RECHECK) {
-            return false;
-        }
         let queue = state.queues.entry(route.clone()).or_default();
         queue.reads.push_back(read);
         let start = queue.senders < max_senders;
@@ -92,11 +83,5 @@ impl ReadQueues {
         if let Some(queue) = lock(&self.0).queues.get_mut(route) {
             queue.reads.clear();
         }
-    }
-
-    pub(crate) fn mark_unsupported(&self, node: &NodeId) {
-        let peers = &mut lock(&self.0).unsupported;
-        peers.retain(|_, since| since.elapsed() < RECHECK);
-        peers.insert(node.clone(), Instant::now());
     }
 }

@@ -41,8 +41,6 @@ pub(super) async fn call(
     };
     let v1::WitnessResponse { mark, newer, .. } = match client.witness(request).await {
         Ok(response) => response.into_inner(),
-        // An agent of an older release lacks this RPC. It is reachable, but has no evidence.
-        Err(status) if status.code() == tonic::Code::Unimplemented => return Ok(None),
         Err(status) => return Err(explain::status(&status)),
     };
     if !shared.marks.get().accounts_for(mark) {

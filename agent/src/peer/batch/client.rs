@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use annulus_proto::v1::{self, slot_read::Read, slot_result::Outcome};
 use tokio::sync::oneshot;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{MAX_READS, kind};
 use crate::{
@@ -98,10 +98,6 @@ async fn send_queued(shared: Arc<Shared>, mut peer: Peer, route: Route) {
                 }
             }
             Err(status) => {
-                if status.code() == Code::Unimplemented {
-                    throttles.reads.mark_unsupported(&route.node);
-                    batch.clear();
-                }
                 for queued in batch.drain(..) {
                     let _gone = queued.reply.send(Err(status.clone()));
                 }

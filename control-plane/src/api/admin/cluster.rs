@@ -146,9 +146,9 @@ async fn wait_until_initialized(admin: &Admin, call: &Call, member: u64) -> Resu
 pub(super) async fn status(
     admin: &Admin,
     call: &Call,
-    mut request: v1::ClusterStatusRequest,
+    request: v1::ClusterStatusRequest,
 ) -> Result<v1::ClusterStatus, ApiError> {
-    let mut status = match admin.place(call, &mut request.mode).await? {
+    let mut status = match admin.place(call, request.mode).await? {
         (Place::Here, freshness) => status_here(admin, call, request.rings(), freshness).await?,
         (Place::Leader(leader), _) => {
             forward!(admin, call, leader.get_cluster_status(request), Read)?

@@ -93,10 +93,10 @@ pub(super) async fn range(
 pub(super) async fn change(
     admin: &Admin,
     call: &Call,
-    mut request: v1::ExplainChangeRequest,
+    request: v1::ExplainChangeRequest,
 ) -> Result<v1::ExplainChangeResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;
-    let (place, freshness) = admin.place(call, &mut request.mode).await?;
+    let (place, freshness) = admin.place(call, request.mode).await?;
     if let Place::Leader(leader) = place {
         return forward!(admin, call, leader.explain_change(request), Read);
     }
@@ -145,14 +145,14 @@ pub(super) async fn change(
 pub(super) async fn retained(
     admin: &Admin,
     call: &Call,
-    mut request: v1::WhyKeptRequest,
+    request: v1::WhyKeptRequest,
 ) -> Result<v1::WhyKeptResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;
     let node = request.node.as_deref();
     let node = node
         .map(|node| convert::node_id("node", node))
         .transpose()?;
-    let (place, freshness) = admin.place(call, &mut request.mode).await?;
+    let (place, freshness) = admin.place(call, request.mode).await?;
     if let Place::Leader(leader) = place {
         return forward!(admin, call, leader.why_kept(request), Read);
     }

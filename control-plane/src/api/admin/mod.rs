@@ -222,11 +222,9 @@ impl Admin {
 
     /// Chooses the server for a read that needs the leader's in-memory state: the leader for a
     /// linearizable read, and this server otherwise.
-    async fn place(&self, call: &Call, mode: &mut i32) -> Result<(Place, v1::Freshness), ApiError> {
-        let linearizable = linearizable(*mode)?;
+    async fn place(&self, call: &Call, mode: i32) -> Result<(Place, v1::Freshness), ApiError> {
+        let linearizable = linearizable(mode)?;
         let place = if linearizable {
-            // A leader of version 0.1.0 rejects a forwarded read whose mode is unspecified.
-            *mode = v1::ReadMode::Linearizable.into();
             call.place(&self.context).await?
         } else {
             Place::Here

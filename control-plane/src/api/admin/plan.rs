@@ -39,7 +39,7 @@ pub(super) async fn make(
         .collect::<Result<_, _>>()?;
     // Plan on the leader, whose state includes every committed entry.
     if let Place::Leader(leader) = call.place(&admin.context).await? {
-        // A leader of version 0.1.0 requires a request ID, even if the caller sent none.
+        // The leader must use the ID that this server may have chosen.
         request.request_id = convert::id128_bytes(request_id.0);
         return forward!(admin, call, leader.make_plan(request), Write);
     }
@@ -123,10 +123,10 @@ pub(super) async fn list(
 pub(super) async fn get(
     admin: &Admin,
     call: &Call,
-    mut request: v1::GetPlanRequest,
+    request: v1::GetPlanRequest,
 ) -> Result<v1::GetPlanResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;
-    let (place, freshness) = admin.place(call, &mut request.mode).await?;
+    let (place, freshness) = admin.place(call, request.mode).await?;
     if let Place::Leader(leader) = place {
         return forward!(admin, call, leader.get_plan(request), Read);
     }

@@ -271,7 +271,7 @@ pub(super) async fn bootstrap(
         .collect::<Result<_, _>>()?;
     // The command needs the nodes' reports, which only the leader has.
     if let Place::Leader(leader) = call.place(&admin.context).await? {
-        // A leader of version 0.1.0 requires a request ID, even if the caller sent none.
+        // The leader must use the ID that this server may have chosen.
         request.request_id = convert::id128_bytes(request_id.0);
         return forward!(admin, call, leader.found_ring(request), Write);
     }
@@ -346,7 +346,7 @@ pub(super) async fn list(
     call: &Call,
     mut request: v1::ListRingsRequest,
 ) -> Result<v1::ListRingsResponse, ApiError> {
-    let mut list = match admin.place(call, &mut request.mode).await? {
+    let mut list = match admin.place(call, request.mode).await? {
         (Place::Here, freshness) => v1::ListRingsResponse {
             rings: show_rings(admin, call, v1::RingDetail::Unspecified, freshness).await?,
             freshness: Some(freshness),
@@ -364,7 +364,7 @@ pub(super) async fn get(
 ) -> Result<v1::RingStatus, ApiError> {
     super::self_service::check_read(admin, call, &request.ring).await?;
     let ring = convert::ring_name("ring", &request.ring)?;
-    match admin.place(call, &mut request.mode).await? {
+    match admin.place(call, request.mode).await? {
         (Place::Here, freshness) => show_ring(admin, &ring, freshness).await,
         (Place::Leader(leader), _) => {
             forward!(admin, call, leader.get_ring(request), Read)

@@ -31,17 +31,9 @@ pub(super) async fn slots_at_risk(
     let node = convert::node_id("node", &request.node)?;
     // Only the leader receives heartbeats.
     if let Place::Leader(leader) = call.place(context).await? {
-        match forward!(admin, call, leader.get_slots_at_risk(request), Read) {
-            Err(ApiError::LeaderTooOld(_)) => {
-                admin
-                    .freshness(call, v1::ReadMode::Linearizable.into())
-                    .await?;
-            }
-            answer => return answer,
-        }
-    } else {
-        await_peers(admin, call, &name, &node).await?;
+        return forward!(admin, call, leader.get_slots_at_risk(request), Read);
     }
+    await_peers(admin, call, &name, &node).await?;
     assess(admin, &name, &node)
 }
 
@@ -236,9 +228,8 @@ async fn lost_slots(
     match risk {
         Ok(risk) => Ok(changes::spans(&risk.lost)),
         Err(error) if error.code() == Code::Unavailable => Err(error),
-        // A leader that is too old gets no reports of old replicas, and one that refuses will refuse the
-        // proposal too.
-        Err(ApiError::LeaderTooOld(_) | ApiError::Passed(_)) => Ok(Spans::default()),
+        // A leader that refuses will refuse the proposal too.
+        Err(ApiError::Passed(_)) => Ok(Spans::default()),
         Err(error) => Err(error),
     }
 }

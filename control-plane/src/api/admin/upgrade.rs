@@ -33,15 +33,14 @@ pub(crate) fn check_agent(build: &v1::Build, level: FeatureLevel) -> Result<(), 
             format!("expected at most {MAX_VERSION} printable ASCII characters, without spaces");
         return Err(ApiError::field("build.version", reason));
     }
-    let supported = build.level();
+    let (supported, level) = (build.level(), level.max(FeatureLevel::FLOOR));
     if supported < level {
         return Err(ApiError::AgentTooOld { level, supported });
     }
     Ok(())
 }
 
-/// Forwards to the leader, which knows the agents' versions. Responds locally if the leader's version
-/// lacks this RPC.
+/// Forwards to the leader, which knows the agents' versions.
 pub(super) async fn status(
     admin: &Admin,
     call: &Call,
@@ -49,10 +48,8 @@ pub(super) async fn status(
 ) -> Result<v1::UpgradeStatus, ApiError> {
     let context = &admin.context;
     if let Place::Leader(leader) = call.place(context).await? {
-        match forward!(admin, call, leader.get_upgrade_status(request), Read) {
-            Err(ApiError::LeaderTooOld(_)) => {}
-            reply => return Ok(visible_to(&call.caller, reply?)),
-        }
+        let status = forward!(admin, call, leader.get_upgrade_status(request), Read)?;
+        return Ok(visible_to(&call.caller, status));
     }
     Ok(visible_to(&call.caller, survey(context).await))
 }
@@ -92,14 +89,10 @@ pub(super) async fn finalize(
     if lacks_agents && status.target_level > status.feature_level {
         // Only the leader knows whether they have had time to connect.
         if let Place::Leader(leader) = call.place(context).await? {
-            match forward!(admin, call, leader.finalize_upgrade(request), Write) {
-                Err(ApiError::LeaderTooOld(_)) => {}
-                answer => return answer,
-            }
-        } else {
-            await_members(context, call, |_, _| true).await?;
-            status = visible_to(&call.caller, survey(context).await);
+            return forward!(admin, call, leader.finalize_upgrade(request), Write);
         }
+        await_members(context, call, |_, _| true).await?;
+        status = visible_to(&call.caller, survey(context).await);
     }
     let raises = status.target_level > status.feature_level;
     if raises && !status.blockers.is_empty() {
@@ -182,8 +175,9 @@ async fn survey(context: &Context) -> v1::UpgradeStatus {
             Some(agent_blocker(agent, &problem))
         }));
     } else {
-        blockers
-            .push("agent versions are unknown until an upgraded server is the leader".to_owned());
+        blockers.push(
+            "agent versions are unknown, because this server is no longer the leader".to_owned(),
+        );
     }
     v1::UpgradeStatus {
         feature_level: level.0,

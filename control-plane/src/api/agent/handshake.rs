@@ -70,7 +70,7 @@ pub(super) async fn run_stream(
     // The control stream ends when the cluster's feature level changes, so the agent is checked against the
     // new level when it reconnects.
     let level = context.node.shared().level();
-    let build = hello.build.clone().unwrap_or_else(v1::Build::unreported);
+    let build = hello.build.clone().unwrap_or_default();
     if let Err(error) = check_agent(&build, level) {
         let end = End::refused(error, true);
         return remember(context, &hello.ring, &hello.node_id, end);
@@ -223,7 +223,7 @@ async fn screen(
         .await
         .map_err(|_| End::Leader)?;
     let ring = &hello.ring;
-    let claimed = claimed.unwrap_or_else(|| lineage::inferred(context, hello));
+    let claimed = claimed.unwrap_or_default();
     let claim =
         Claim::decode(context, ring, membership_hello(hello), build, claimed).map_err(|error| {
             match error {

@@ -310,13 +310,6 @@ fn followers_that_suspect_the_leader_at_different_times_keep_its_lease() {
 }
 
 #[test]
-fn at_feature_level_1_a_killed_leader_is_not_replaced_before_its_lease_expires() {
-    let mut cluster = Cluster::start_at(FeatureLevel::FIRST, 1, 2, Timing::DEFAULT);
-    let (_, _, took) = cluster.fail_over(Cluster::kill_process);
-    assert!(took > LEASE, "{took:?}");
-}
-
-#[test]
 fn a_follower_partitioned_from_the_leader_cannot_depose_it() {
     let mut cluster = Cluster::start(1, 2, Timing::DEFAULT);
     let (leader, term) = cluster.read(1);
