@@ -64,6 +64,8 @@ pub struct Fixture {
     pub server: Process,
     /// The data nodes started so far.
     pub nodes: Vec<Process>,
+    /// Its release collected no tombstones, so they may be past their grace period once the level is raised.
+    has_aged_tombstones: bool,
     /// The unpacked files and the process logs. Declared last so that it outlives the processes.
     pub dir: TempDir,
 }
@@ -80,6 +82,7 @@ impl Fixture {
             endpoints: vec![endpoint],
             server,
             nodes: Vec::new(),
+            has_aged_tombstones: name.starts_with("format-1/"),
             dir,
         }
     }
@@ -215,6 +218,10 @@ impl Fixture {
                 || async { kv.get(&key).await.map_err(|error| error.to_string()) },
             )
             .await;
+            let is_collected = found.value.is_none() && found.version.is_none();
+            if is_collected && self.has_aged_tombstones && recorded["value_hex"].is_null() {
+                continue;
+            }
             let found = json!({
                 "value_hex": found.value.as_ref().map(hex::encode),
                 "version": found.version.map(|version| version.to_string()),

@@ -119,7 +119,7 @@ async fn the_balancer_keeps_its_settings_its_rounds_and_the_owners_that_it_chose
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn an_exclusive_ring_killed_between_two_batches_keeps_its_terms_and_finishes_the_join() {
+async fn an_exclusive_ring_killed_between_two_batches_lowers_no_term_and_finishes_the_join() {
     let mut fixture = Fixture::start("format-3/exclusive").await;
     fixture.assert_checksums().await;
     assert_eq!(
@@ -158,7 +158,8 @@ async fn an_exclusive_ring_killed_between_two_batches_keeps_its_terms_and_finish
     for (owner, (slot, term)) in served {
         let (old_owner, old_term) = recorded.remove(slot.to_string().as_str()).unwrap();
         if owner == old_owner {
-            assert_eq!(term.0, old_term, "slot {slot}");
+            // The services have restarted.
+            assert!(term.0 >= old_term, "slot {slot} went back to an older term");
         } else {
             assert_eq!(owner, "n3", "slot {slot}");
             assert!(term.0 > old_term, "slot {slot} moved without a new term");

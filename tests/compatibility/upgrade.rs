@@ -35,16 +35,13 @@ const VERIFY: &[&str] = &["cluster", "verify"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn an_upgraded_cluster_gets_new_features_only_after_the_upgrade_is_finalized() {
+async fn an_old_cluster_rises_to_the_floor_without_its_nodes_and_further_only_at_finalize() {
     let mut fixture = Fixture::start("format-1/cluster").await;
     let _ = fixture
         .annulus(&["ring", "pause", fixture.ring(), "--reason", "test"])
         .await
         .done();
-    fixture
-        .annulus(VERIFY)
-        .await
-        .refused(&["`annulus cluster upgrade finalize`"]);
+    let _ = fixture.annulus(VERIFY).await.done();
     fixture
         .annulus(FINALIZE)
         .await
@@ -52,7 +49,7 @@ async fn an_upgraded_cluster_gets_new_features_only_after_the_upgrade_is_finaliz
     fixture.start_kv_nodes();
     fixture.wait_for_nodes().await;
     let status = fixture.annulus(STATUS).await.json();
-    assert_eq!(status["feature_level"], 1);
+    assert_eq!(status["feature_level"], 7);
     assert_eq!(status["agents"][0]["version"], env!("CARGO_PKG_VERSION"));
 
     for _ in 0..2 {
@@ -71,11 +68,11 @@ async fn an_upgraded_cluster_gets_new_features_only_after_the_upgrade_is_finaliz
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn an_upgrade_from_feature_level_2_raises_the_level_only_at_finalize_and_keeps_all_keys() {
+async fn an_upgrade_from_feature_level_2_keeps_all_keys() {
     let mut fixture = Fixture::start("format-2/tokens").await;
     fixture.start_kv_nodes();
     fixture.wait_for_nodes().await;
-    assert_eq!(fixture.annulus(STATUS).await.json()["feature_level"], 2);
+    assert_eq!(fixture.annulus(STATUS).await.json()["feature_level"], 7);
 
     let _ = fixture.annulus(FINALIZE).await.done();
     for name in fixture.node_names() {
@@ -99,9 +96,45 @@ async fn an_upgrade_from_feature_level_2_raises_the_level_only_at_finalize_and_k
 async fn cluster_init_rejects_a_lower_feature_level_for_an_existing_cluster() {
     let cluster = Cluster::start(BINARY).await;
     cluster
-        .annulus(&["cluster", "init", "--feature-level", "1"])
+        .annulus(&["cluster", "init", "--feature-level", "7"])
         .await
         .refused(&["FeatureLevelDiffers"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long(compatibility): needs a build of a release"]
+async fn below_the_floor_a_server_exits_beside_old_ones_and_starts_once_they_have_stopped() {
+    let old = &release().join("target/release/annulus");
+    let mut cluster = Cluster::set_up(old.to_str().unwrap(), 3, Setup::default());
+    cluster.start_servers();
+    let servers = (1..).zip(&cluster.endpoints);
+    let servers: Vec<_> = servers.map(|(id, at)| format!("{id}={at}")).collect();
+    let mut init = vec!["cluster", "init", "--feature-level=6"];
+    init.extend(servers.iter().map(String::as_str));
+    until(STARTUP_TIMEOUT, "a cluster", || async {
+        let ran = cluster.annulus(&init).await;
+        (ran.code == 0).then_some(()).ok_or(ran.stderr)
+    })
+    .await;
+    cluster.create_ring(RingPlan::small(RING)).await;
+
+    let upgraded = process(&mut cluster, "s2");
+    restart(upgraded, Path::new(BINARY)).await;
+    assert!(!upgraded.ends(STARTUP_TIMEOUT).await.success());
+    assert!(
+        upgraded.tail().contains("finalize the upgrade on 0.6.0"),
+        "{}",
+        upgraded.tail()
+    );
+
+    for name in ["s1", "s3"] {
+        assert!(process(&mut cluster, name).stop().await.success());
+    }
+    for name in ["s1", "s2", "s3"] {
+        restart(process(&mut cluster, name), Path::new(BINARY)).await;
+    }
+    cluster.show(RING).await;
+    assert_eq!(new_cli(&cluster, STATUS).await.json()["feature_level"], 7);
 }
 
 /// Waits until an agent has stored the newest feature level in its directory.
@@ -251,7 +284,7 @@ async fn rolling_upgrade_with_a_rollback_loses_nothing() {
     let _ = cluster.annulus(&["change", "settle", RING]).await.done();
     cluster.change_is(RING, join, "done").await;
     if raises_level {
-        old_binary_is_refused(&mut cluster, &load, old, level, &newer_directory).await;
+        old_binary_is_refused(&mut cluster, &load, old, &newer_directory).await;
     } else {
         for name in ["s2", "n2"] {
             replace(&mut cluster, &load, name, old).await;
@@ -354,13 +387,7 @@ async fn leadership_moves_between_versions(cluster: &Cluster) {
 
 /// Asserts that the old binary refuses a directory once the upgrade is finalized, and cannot rejoin the
 /// cluster with a copy of the directory from before.
-async fn old_binary_is_refused(
-    cluster: &mut Cluster,
-    load: &Load,
-    old: &Path,
-    level: FeatureLevel,
-    message: &str,
-) {
+async fn old_binary_is_refused(cluster: &mut Cluster, load: &Load, old: &Path, message: &str) {
     wait_until_marked(&data_dir(cluster, "n2")).await;
     for name in ["s2", "n2"] {
         let (own, copy) = (

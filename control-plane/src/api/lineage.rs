@@ -1,7 +1,6 @@
 //! Checks an agent's lineage (its cluster ID and the newest generation and epoch that it has seen) against
 //! the servers' state, before its handshake changes anything.
 
-use annulus_membership::Feature;
 use annulus_membership::{
     BatchId, Hello, RingCommand, State,
     recovery::{HeldView, NodeState, Standing, ViewId},
@@ -176,10 +175,8 @@ impl Claim {
         })?;
         if let Some(reason) = begins {
             publish::withdraw(context);
-            if Feature::LoggedRecovery.is_in(shared.level()) {
-                let command = RingCommand::BeginRecovery { reason, generation };
-                registration::record(context, ring, command).await?;
-            }
+            let command = RingCommand::BeginRecovery { reason, generation };
+            registration::record(context, ring, command).await?;
         }
         Ok(screened)
     }

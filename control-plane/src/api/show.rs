@@ -7,8 +7,8 @@ use std::{
 };
 
 use annulus_membership::{
-    Change, ChangePhase, ChangeRecord, Feature, Mode, NodeReport, PinKind, Reports, RingState,
-    Spans, TransitionState, condition, external::Task, fold, proven_replicas, restart,
+    Change, ChangePhase, ChangeRecord, Mode, NodeReport, PinKind, Reports, RingState, Spans,
+    TransitionState, condition, external::Task, fold, proven_replicas, restart,
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{Availability, Epoch, Member, NodeId, RingName, Slot, Step, place::Shortfall};
@@ -146,8 +146,7 @@ pub(crate) fn ring(
         suspect_ms: has_agents.then_some(ring.config.liveness.suspect_ms),
         down_ms: has_agents.then_some(ring.config.liveness.down_ms),
         auto_remove_ms: has_agents.then_some(ring.auto_remove_ms.unwrap_or(0)),
-        self_service: (has_agents && Feature::SelfService.is_in(state.feature_level))
-            .then_some(ring.sidecars.self_service),
+        self_service: has_agents.then_some(ring.sidecars.self_service),
         state_losses: ring
             .sidecars
             .losses

@@ -3,7 +3,6 @@
 //! Every pass asks [`next`] for the step, so a leader can crash at any point and its successor continues.
 //! The loop itself only keeps one proposal per ring in flight and rate-limits epochs.
 
-use annulus_membership::Feature;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -517,8 +516,7 @@ fn is_brisk(state: &State, name: &RingName) -> bool {
         .get(name)
         .filter(|ring| ring.capabilities().switches_by_batch);
     let transition = ring.and_then(|ring| ring.transition.as_ref());
-    Feature::RollingUpdates.is_in(state.feature_level)
-        && transition.is_some_and(|transition| !transition.balances)
+    transition.is_some_and(|transition| !transition.balances)
 }
 
 /// Logs a proposal's outcome. Returns whether the ring should back off.

@@ -1,7 +1,6 @@
 //! Checks an agent's `Hello` against the registered nodes: registers the node, records its new address,
 //! or rejects it.
 
-use annulus_membership::Feature;
 use std::time::Duration;
 
 use annulus_membership::{
@@ -137,7 +136,7 @@ async fn publish_service(
 ) -> Result<(), HandshakeError> {
     let shared = context.node.shared();
     let known = shared.read(|state, _| state.rings.get(ring)?.registered(node)?.service.clone());
-    if known == service || !Feature::ServiceAddresses.is_in(shared.level()) {
+    if known == service {
         return Ok(());
     }
     let command = RingCommand::SetService {
@@ -157,7 +156,7 @@ async fn record_keep_on_restart(
     keeps: bool,
 ) -> Result<(), HandshakeError> {
     let known = context.read_state(|state| Some(state.rings.get(ring)?.keeps_on_restart(node)));
-    if known == Some(keeps) || !Feature::KeepOnRestart.is_in(context.node.shared().level()) {
+    if known == Some(keeps) {
         return Ok(());
     }
     let command = RingCommand::SetKeepOnRestart {

@@ -142,6 +142,12 @@ pub enum StartError {
         /// What this version does not support.
         reason: String,
     },
+    /// The cluster is at an old feature level, and another server still runs an old version.
+    #[error("{reason}")]
+    OldPeer {
+        /// Which server, and what to do.
+        reason: String,
+    },
     /// Stored data is corrupt or missing.
     #[error("{path} is damaged: {reason}; keep the directory for inspection, and replace this server \
      with one that has a new id and an empty directory", path = path.display())]

@@ -91,6 +91,12 @@ async fn initial_level(
     requested: Option<FeatureLevel>,
 ) -> Result<FeatureLevel, InitError> {
     let mut level = requested.unwrap_or(FeatureLevel::NEWEST);
+    let floor = FeatureLevel::FLOOR;
+    if level < floor {
+        return Err(bad(format!(
+            "found feature level {level}, expected at least {floor}"
+        )));
+    }
     for (id, endpoint) in servers {
         let report =
             node.inspect(*id, endpoint)
@@ -102,9 +108,10 @@ async fn initial_level(
                 })?;
         check_unclaimed(*id, &report).map_err(bad)?;
         let supported = report.build.unwrap_or_default().level();
-        if requested.is_some() && level > supported {
+        let needed = requested.unwrap_or(floor);
+        if needed > supported {
             return Err(bad(format!(
-                "server {id} supports feature levels up to {supported}, not {level}"
+                "server {id} supports feature levels up to {supported}, not {needed}"
             )));
         }
         level = level.min(supported);

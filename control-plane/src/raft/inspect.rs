@@ -78,10 +78,10 @@ impl Node {
         let request = self.peers().addressed(id, timeout, v1::InspectRequest {});
         match tokio::time::timeout(timeout, client.inspect(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(v1::InspectResponse {
-                build: Some(v1::Build::unreported()),
-                ..v1::InspectResponse::default()
-            }),
+            // Version 0.1.0 lacks the call. A report without a build counts as the oldest.
+            Ok(Err(status)) if status.code() == Code::Unimplemented => {
+                Ok(v1::InspectResponse::default())
+            }
             Ok(Err(status)) => Err(root_cause(&status)),
             Err(_) => Err("no response".to_owned()),
         }

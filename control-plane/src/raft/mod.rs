@@ -23,6 +23,7 @@ mod divergence;
 mod early_election;
 mod error;
 mod fatal;
+mod floor;
 #[cfg(test)]
 mod format_tests;
 mod init;

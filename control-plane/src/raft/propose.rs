@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use annulus_membership::{Command, Entry, Outcome, Request, RingCommand};
 use annulus_proto::v1;
+use annulus_ring::FeatureLevel;
 use openraft::ReadPolicy;
 use openraft::errors::{ClientWriteError, RaftError};
 use tokio::time::Instant;
@@ -16,7 +17,7 @@ use super::node::Node;
 use super::runtime::offload_if;
 use super::service::NOT_APPENDED;
 use super::types::{LogEntry, LogId};
-use super::{Leader, ProposeError, ReadError, Standing, wire};
+use super::{Leader, ProposeError, ReadError, Standing, floor, wire};
 
 /// The size limit of a log entry, in bytes. A change that needs more is rejected when it is planned.
 pub const MAX_ENTRY_BYTES: u64 = 8 << 20;
@@ -78,7 +79,7 @@ pub(super) async fn propose(
     node.await_voters(deadline).await;
     // The leader may be too old to read the command, so check here first that the cluster's feature level
     // allows it.
-    if request.command.level() > node.shared().level()
+    if request.command.level() > node.shared().level().max(FeatureLevel::FLOOR)
         && node.linearize(deadline.min(leader_wait)).await.is_ok()
         && let Err(rejection) = node
             .shared()
@@ -153,6 +154,15 @@ pub(super) async fn propose(
 pub(super) async fn as_leader(node: &Node, request: &Request, until: Instant) -> Attempt {
     if node.shared().wrong_at().is_some() {
         return Attempt::NotAppended("the leader has diverged".to_owned());
+    }
+    if node.shared().level() < FeatureLevel::FLOOR {
+        match tokio::time::timeout(left(until), local_read_index(node)).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(reason)) => return Attempt::NotAppended(reason),
+            Err(_elapsed) => {
+                return Attempt::NotAppended("the feature level was not raised".to_owned());
+            }
+        }
     }
     let raft = node.raft();
     let check = || {
@@ -302,11 +312,15 @@ fn was_not_appended(status: &Status) -> bool {
 }
 
 /// On the leader, confirms leadership with a majority and returns the entry that a linearizable read must
-/// wait for.
+/// wait for. First raises a level that is below the floor, so that no reader acts on it.
 pub(super) async fn local_read_index(node: &Node) -> Result<LogId, String> {
+    let is_below_floor = node.shared().level() < FeatureLevel::FLOOR;
     let read = node.raft().get_read_log_id(ReadPolicy::ReadIndex).await;
-    read.map(|(read, _applied)| *read.log_id())
-        .map_err(|error| error.to_string())
+    let read = *read.map_err(|error| error.to_string())?.0.log_id();
+    if is_below_floor {
+        return Box::pin(floor::raise(node, read)).await;
+    }
+    Ok(read)
 }
 
 pub(super) async fn linearize(node: &Node, deadline: Duration) -> Result<u64, ReadError> {

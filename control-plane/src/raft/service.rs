@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::codec::CodecError;
+use super::floor;
 use super::network::{CLUSTER, HISTORY, LEVEL, MAX_LEVEL, TO, TO_SERVER};
 use super::node::Node;
 use super::propose::{self, Attempt};
@@ -56,6 +57,11 @@ impl RaftService {
     /// A server that lost its directory rejects the call. If it voted or acknowledged entries under its
     /// old ID, committed entries could be lost.
     fn validated<T>(&self, request: Request<T>) -> Result<T, Status> {
+        self.validate(request, false)
+    }
+
+    /// A call `is_binding` if this server would vote or store entries for it.
+    fn validate<T>(&self, request: Request<T>, is_binding: bool) -> Result<T, Status> {
         let asked = request
             .metadata()
             .get(CLUSTER)
@@ -83,6 +89,15 @@ impl RaftService {
                 self.node
                     .check_history(history)
                     .map_err(Status::failed_precondition)?;
+                if is_binding
+                    && level < FeatureLevel::FLOOR
+                    && floor::is_old(max_level)
+                    && floor::is_below(&self.node)
+                {
+                    let reason = floor::refusal("another server");
+                    self.node.fail(reason.clone());
+                    return Err(Status::failed_precondition(reason));
+                }
                 self.check_levels(level, max_level).map(|()| message)
             }
         }
@@ -92,7 +107,7 @@ impl RaftService {
     /// connections for the calls that belong there (`network::Lane`).
     fn validated_urgent<T>(&self, mut request: Request<T>) -> Result<T, Status> {
         let connection = request.extensions_mut().remove::<ConnectionRuntime>();
-        let message = self.validated(request)?;
+        let message = self.validate(request, true)?;
         if let Some(connection) = connection {
             connection.move_to(&self.node.runtimes().raft);
         }
@@ -269,7 +284,7 @@ impl Service for RaftService {
         &self,
         request: Request<Streaming<v1::SnapshotChunk>>,
     ) -> Result<Response<v1::InstallSnapshotResponse>, Status> {
-        let mut stream = self.validated(request)?;
+        let mut stream = self.validate(request, true)?;
         let _permit = self.snapshot_streams.try_acquire().map_err(|_| {
             Status::resource_exhausted(format!(
                 "this server is already receiving {MAX_SNAPSHOT_STREAMS} log snapshots"

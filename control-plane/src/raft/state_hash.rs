@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use annulus_membership::{HashCache, State};
 use annulus_proto::v1;
+use annulus_ring::FeatureLevel;
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -22,9 +23,8 @@ const KEPT: usize = 32;
 /// changes is noticed only when the part is read again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Whether to hash the state at `index`. Below feature level 3, a hash reads every response stored for
-/// retried requests, so the interval grows with their number, up to 2,048 entries. It depends only on
-/// replicated state, and released servers use the same rule.
+/// Whether to hash the state at `index`. The interval grows with the stored responses, up to 2,048 entries. It depends
+/// only on replicated state, and servers of 0.6.0 use the same rule.
 pub(super) fn is_checkpoint(index: u64, responses: usize) -> bool {
     let scaled = (responses as u64 / 8).next_power_of_two();
     index.is_multiple_of(scaled.clamp(CHECKPOINT_EVERY, 2_048))
@@ -73,6 +73,8 @@ impl StateHashes {
                 states.entry(index).or_insert_with(|| state.clone());
             }
         });
+        // Older versions hash these levels differently, and would take a difference for a divergence.
+        states.retain(|_, state| state.feature_level >= FeatureLevel::FLOOR);
         if !states.is_empty() {
             let cache = self.cache_at(Instant::now());
             let hash = move |(index, state): (u64, State)| {
@@ -119,10 +121,29 @@ mod tests {
         // Hashing then runs on this thread, after the first caller has gone.
         crate::raft::seed_this_thread(1);
         let shared = Shared::new();
-        shared.hashes.checkpoint(64, State::default());
+        shared.hashes.checkpoint(
+            64,
+            State {
+                feature_level: FeatureLevel::FLOOR,
+                ..State::default()
+            },
+        );
         assert!(futures::FutureExt::now_or_never(shared.hashes.recent(&shared)).is_none());
         let hashes = shared.hashes.recent(&shared).await;
         assert_eq!(hashes.last().unwrap().index, 64);
+    }
+
+    #[tokio::test]
+    async fn no_hash_is_reported_below_the_floor() {
+        let shared = Shared::new();
+        shared.hashes.checkpoint(
+            64,
+            State {
+                feature_level: FeatureLevel(6),
+                ..State::default()
+            },
+        );
+        assert_eq!(shared.hashes.recent(&shared).await, []);
     }
 
     #[test]

@@ -170,13 +170,11 @@ async fn revoking_an_identity_applies_at_once_but_is_refused_for_the_caller_and_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_audit_trail_starts_with_the_upgrade_and_covers_backups_and_server_changes() {
+async fn the_audit_trail_covers_the_upgrade_backups_and_server_changes() {
     let cluster = Cluster::start(3, |_| {}).await;
-    cluster.init_at(1).await;
+    cluster.init_at(7).await;
     let follower = cluster.follower().await;
     let mut admin = cluster.admin(follower);
-    cluster.create(follower).await;
-    assert_eq!(refusal(admin.list_audit(all()).await), "FeatureLevelTooLow");
     until("the upgrade", || async {
         admin
             .clone()
@@ -198,6 +196,7 @@ async fn the_audit_trail_starts_with_the_upgrade_and_covers_backups_and_server_c
     assert_eq!(
         trail(&mut admin, all()).await,
         [
+            "anonymous init_cluster applied",
             "anonymous finalize_upgrade applied",
             "anonymous save_backup applied",
             "anonymous transfer_leadership started",

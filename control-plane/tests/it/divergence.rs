@@ -146,7 +146,7 @@ async fn a_server_that_replays_to_a_lower_epoch_never_serves_it() {
 async fn a_server_that_receives_an_unknown_field_or_variant_refuses_it_and_stops_serving() {
     for command in [r#"{"Pause":{"why":"x"}}"#, r#""EndSoak""#] {
         let cluster = Cluster::start(1, |_| {}).await;
-        cluster.init_at(1).await;
+        cluster.init_at(7).await;
         cluster.create(1).await;
         let before = cluster.server(1).node().log_range();
         let (term, index) = (cluster.server(1).node().standing().term, before.1.unwrap());
@@ -173,6 +173,9 @@ async fn a_server_that_receives_an_unknown_field_or_variant_refuses_it_and_stops
             leader_commit: None,
         });
         request.metadata_mut().insert("annulus-to", 1.into());
+        request
+            .metadata_mut()
+            .insert("annulus-max-level", FeatureLevel::NEWEST.0.into());
         let status = RaftClient::new(channel(&cluster.endpoint(1)))
             .append(request)
             .await
@@ -242,6 +245,9 @@ async fn is_log_full(cluster: &raft_nodes::Cluster, id: u64) -> bool {
         ..Default::default()
     });
     request.metadata_mut().insert("annulus-to", id.into());
+    request
+        .metadata_mut()
+        .insert("annulus-max-level", FeatureLevel::NEWEST.0.into());
     let mut client = RaftClient::new(channel(&cluster.servers()[&id]));
     client
         .append(request)
@@ -259,7 +265,7 @@ async fn with_full_diverged_log() -> raft_nodes::Cluster {
     cluster.max_log_bytes = SMALL_LOG_BYTES;
     cluster.start(3).await;
     let healthy = cluster.node(1);
-    let level = Some(FeatureLevel::FIRST);
+    let level = Some(FeatureLevel::FLOOR);
     healthy
         .init_at(cluster.servers(), level, raft_nodes::TIMEOUT)
         .await

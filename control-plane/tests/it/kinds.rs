@@ -1,6 +1,6 @@
 //! The table of ring kinds: a server accepts exactly the operations that it lists.
 
-use annulus_membership::{Feature, Mode, Operation, balance::Measure};
+use annulus_membership::{Mode, Operation, balance::Measure};
 use annulus_proto::v1::{self, planned_change::Change};
 use annulus_ring::{FeatureLevel, Strategy};
 use annulus_test_doubles::servers::{Admin, Agent, Cluster, cause, fresh_id, hello};
@@ -252,16 +252,8 @@ async fn contradictions(level: u32) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_accepts_exactly_what_the_table_lists_since_external_rings_exist() {
-    let levels = Feature::ExternalRings.level().0..=FeatureLevel::NEWEST.0;
-    let found = join_all(levels.map(contradictions)).await.concat();
-    assert!(found.is_empty(), "{found:#?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
-async fn a_server_accepts_exactly_what_the_table_lists_at_the_oldest_levels() {
-    let levels = FeatureLevel::FIRST.0..Feature::ExternalRings.level().0;
+async fn a_server_accepts_exactly_what_the_table_lists() {
+    let levels = FeatureLevel::FLOOR.0..=FeatureLevel::NEWEST.0;
     let found = join_all(levels.map(contradictions)).await.concat();
     assert!(found.is_empty(), "{found:#?}");
 }
@@ -275,7 +267,7 @@ async fn a_refusal_says_which_external_rings_support_the_operation() {
             operation.external_limits().as_deref()
         );
     };
-    for level in [5, FeatureLevel::NEWEST.0] {
+    for level in [FeatureLevel::FLOOR.0, FeatureLevel::NEWEST.0] {
         let cluster = server_at(level).await;
         let mut admin = cluster.admin(1);
         for (ring, rf, operation) in [

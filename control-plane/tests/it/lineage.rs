@@ -30,15 +30,15 @@ async fn snapshot(cluster: &Cluster) -> Result<(), (String, Code)> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_newer_state_than_its_own_cluster_puts_the_ring_into_recovery() {
     type Edit = fn(&mut v1::Lineage);
-    let cases: [(u32, Edit); 4] = [
-        (1, |seen| seen.epoch = 9),
-        (2, |seen| seen.checksum = Some(vec![7; 32].into())),
-        (2, |seen| seen.last_wave = 1),
-        (2, |seen| seen.history = 5),
+    let cases: [Edit; 4] = [
+        |seen| seen.epoch = 9,
+        |seen| seen.checksum = Some(vec![7; 32].into()),
+        |seen| seen.last_wave = 1,
+        |seen| seen.history = 5,
     ];
-    for (level, edit) in cases {
+    for edit in cases {
         let cluster = Cluster::start(1, |_| {}).await;
-        let own = cluster.init_at(level).await;
+        let own = cluster.init().await;
         let epoch = cluster.create(1).await.epoch;
         let mut seen = v1::Lineage {
             cluster_id: Some(fresh_id()),
@@ -66,9 +66,9 @@ async fn a_node_with_newer_state_than_its_own_cluster_puts_the_ring_into_recover
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recovery_after_an_upgrade_accepts_nodes_that_saw_a_restore_dated_in_the_future() {
+async fn recovery_accepts_nodes_that_saw_a_restore_dated_in_the_future() {
     let cluster = Cluster::start(1, |_| {}).await;
-    let cluster_id = Some(cluster.init_at(1).await);
+    let cluster_id = Some(cluster.init_at(7).await);
     cluster.create(1).await;
     let seen = v1::Lineage {
         cluster_id,
@@ -84,12 +84,6 @@ async fn recovery_after_an_upgrade_accepts_nodes_that_saw_a_restore_dated_in_the
         absent: Vec::new(),
         ..Default::default()
     };
-    let early = admin.adopt_ring(adopt.clone()).await.unwrap_err();
-    assert!(early.message().contains("upgrade"), "{early}");
-    admin
-        .finalize_upgrade(v1::FinalizeUpgradeRequest {})
-        .await
-        .unwrap();
     let adopted = admin.adopt_ring(adopt.clone()).await.unwrap().into_inner();
     assert_eq!(admin.adopt_ring(adopt).await.unwrap().into_inner(), adopted);
 

@@ -169,7 +169,7 @@ fn hurried<T>(message: T) -> Request<T> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_decides_nothing_until_its_agents_have_had_time_to_connect() {
-    let (mut fixture, agent) = Fixture::start(2).await;
+    let (mut fixture, agent) = Fixture::start(7).await;
     fixture.elect_without(agent).await;
     let [mut one, mut two, mut three] = [1; 3].map(|id| fixture.cluster.admin(id));
     let question = v1::OkToRestartRequest {

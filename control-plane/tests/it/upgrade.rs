@@ -28,18 +28,28 @@ async fn wait_until_blocked_by(cluster: &Cluster, blocker: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_agent_blocks_finalizing_an_upgrade_and_is_refused_afterwards() {
     let cluster = Cluster::start(1, |_| {}).await;
-    cluster.init_at(1).await;
+    cluster.init_at(7).await;
     // A repeated bootstrap must not raise the level.
     cluster.init().await;
     cluster.create(1).await;
-    let old = v1::Hello {
-        build: None,
+    let built = |version: &str, max_feature_level| v1::Hello {
+        build: Some(v1::Build {
+            version: version.to_owned(),
+            max_feature_level,
+        }),
         ..hello("old")
     };
+    let refused = Agent::start(&cluster, built("0.5.0", 6))
+        .await
+        .refused()
+        .await;
+    assert_eq!(refused.name, "AgentTooOld");
+    assert!(refused.message.contains("release 0.5.0"), "{refused:?}");
+    let old = built("0.6.0", 7);
     let agent = Agent::start(&cluster, old.clone()).await;
-    assert_eq!(agent.welcomed().await.feature_level, 1);
-    wait_until_blocked_by(&cluster, "node old of ring r runs version 0.1.0").await;
-    assert_eq!(stored_format(&cluster.dirs.path().join("1")), 1);
+    assert_eq!(agent.welcomed().await.feature_level, 7);
+    wait_until_blocked_by(&cluster, "node old of ring r runs version 0.6.0").await;
+    assert_eq!(stored_format(&cluster.dirs.path().join("1")), 7);
 
     drop(agent);
     let finalized = until("finalize", || async {
@@ -61,7 +71,7 @@ async fn an_old_agent_blocks_finalizing_an_upgrade_and_is_refused_afterwards() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_server_or_member_blocks_finalizing_an_upgrade() {
     let mut cluster = Cluster::start(3, |_| {}).await;
-    cluster.init_at(1).await;
+    cluster.init_at(7).await;
     let agents = cluster.founded().await;
     cluster.stop(3).await;
     wait_until_blocked_by(&cluster, "server 3 is not connected").await;
@@ -80,7 +90,10 @@ async fn a_new_cluster_has_the_newest_feature_level_and_refuses_old_servers() {
         .await
         .unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
-    assert!(status.message().contains("supports up to 1"), "{status}");
+    assert!(
+        status.message().contains("as release 0.1.0 does"),
+        "{status}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -94,7 +107,7 @@ async fn a_feature_level_learned_from_a_log_snapshot_is_recorded_in_the_data_dir
         .node(1)
         .init_at(
             cluster.servers(),
-            Some(FeatureLevel::FIRST),
+            Some(FeatureLevel::FLOOR),
             raft_nodes::TIMEOUT,
         )
         .await
@@ -121,4 +134,52 @@ async fn a_feature_level_learned_from_a_log_snapshot_is_recorded_in_the_data_dir
     cluster.start(3).await;
     cluster.all_equal().await;
     assert_eq!(stored_format(&cluster.directory(3)), NEWEST);
+}
+
+async fn below_the_floor() -> raft_nodes::Cluster {
+    let mut cluster = raft_nodes::Cluster::new(1).await;
+    cluster.start(1).await;
+    let endpoint = &cluster.servers()[&1];
+    annulus_control_plane::raft::testing::init_at_level_1(&cluster.node(1), endpoint).await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_cluster_is_raised_to_the_floor_before_any_other_command() {
+    let cluster = below_the_floor().await;
+    // Level 1 has no such command.
+    let outcome =
+        raft_nodes::decided(&cluster.node(1), annulus_membership::Command::Checkpoint).await;
+    assert!(
+        matches!(outcome, annulus_membership::Outcome::Applied(_)),
+        "{outcome:?}"
+    );
+    assert_eq!(stored_format(&cluster.directory(1)), FeatureLevel::FLOOR.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn below_the_floor_a_server_exits_instead_of_voting_for_an_old_one() {
+    for is_raised in [true, false] {
+        let cluster = below_the_floor().await;
+        let node = cluster.node(1);
+        if is_raised {
+            node.linearize(raft_nodes::TIMEOUT).await.unwrap();
+        }
+        let mut request = Request::new(v1::VoteRequest::default());
+        for (key, value) in [
+            ("annulus-to-server", 1),
+            ("annulus-level", 6),
+            ("annulus-max-level", 7),
+        ] {
+            request.metadata_mut().insert(key, value.into());
+        }
+        let mut peer = RaftClient::new(channel(&cluster.servers()[&1]));
+        let refusal = peer.vote(request).await.err();
+        let advice = "finalize the upgrade on 0.6.0";
+        let is_refused = refusal.is_some_and(|status| status.message().contains(advice));
+        assert_eq!(is_refused, !is_raised);
+        if is_refused {
+            assert!(node.fatal().await.contains(advice));
+        }
+    }
 }

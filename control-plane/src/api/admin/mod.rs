@@ -39,7 +39,6 @@ mod task;
 pub(super) mod upgrade;
 mod verify;
 
-use annulus_membership::Feature;
 use std::sync::Arc;
 
 use annulus_membership::{Change, Command, Outcome, RequestId, RingCommand};
@@ -52,7 +51,6 @@ use annulus_ring::{Epoch, RingName, Snapshot};
 use rand::RngExt as _;
 
 use super::{
-    check_not_recovering,
     forwarding::{Call, Place},
     status::ApiError,
 };
@@ -129,8 +127,7 @@ impl Admin {
     fn checks_formats(&self, ring: &RingName) -> bool {
         self.context.read_state(|state| {
             let config = state.rings.get(ring).map(|ring| &ring.config);
-            Feature::FormatChecks.is_in(state.feature_level)
-                && config.is_some_and(|config| config.capabilities().may_drop_entries)
+            config.is_some_and(|config| config.capabilities().may_drop_entries)
         })
     }
 
@@ -153,11 +150,6 @@ impl Admin {
         );
         tracing::info!(%ring, %request_id, kind, "received admin command");
         let earlier = earlier::Notes::before(&self.context, call, request_id, &command).await;
-        // At feature level 1 only this server knows that a ring is in recovery, so check here. At higher
-        // levels the state machine rejects the command.
-        if !Feature::LoggedRecovery.is_in(self.context.node.shared().level()) {
-            check_not_recovering(&self.context, &ring)?;
-        }
         let memory = memory::check(self, call, request_id, &ring, &command, accept);
         let warnings = Box::pin(memory).await?;
         let unchecked = Box::pin(space::unchecked(self, call, &ring, &command)).await;

@@ -1,6 +1,5 @@
 //! Calls about nodes, zones and their membership changes.
 
-use annulus_membership::Feature;
 use std::collections::BTreeSet;
 
 use annulus_membership::{
@@ -8,7 +7,7 @@ use annulus_membership::{
     restart,
 };
 use annulus_proto::{convert, v1};
-use annulus_ring::{FeatureLevel, NodeId, RingName};
+use annulus_ring::{NodeId, RingName};
 
 use super::{Admin, Decoded, change_command, hold_down, reconnect::await_members, request_id_of};
 use crate::{
@@ -80,7 +79,7 @@ pub(super) async fn drain(
         hold_down::end(&admin.context, call, &ring, &node, request.on_exit).await;
     }
     if request.on_exit {
-        command = super::self_service::on_exit(command, admin.context.node.shared().level());
+        command = super::self_service::on_exit(command);
     }
     admin
         .propose_change(call, id, ring, command, request.accept)
@@ -92,8 +91,7 @@ pub(super) async fn replace(
     call: &Call,
     mut request: v1::ReplaceNodeRequest,
 ) -> Result<v1::MutationResponse, ApiError> {
-    let level = admin.context.node.shared().level();
-    let command = replace_command(&request, level)?;
+    let command = replace_command(&request)?;
     // Only the leader knows which replicas are present.
     if matches!(command, RingCommand::Rebuild { .. })
         && let Place::Leader(leader) = call.place(&admin.context).await?
@@ -137,7 +135,7 @@ fn advise_other_zone(admin: &Admin, request: &v1::ReplaceNodeRequest, error: Api
     }
 }
 
-fn replace_command(request: &v1::ReplaceNodeRequest, level: FeatureLevel) -> Decoded {
+fn replace_command(request: &v1::ReplaceNodeRequest) -> Decoded {
     let node = convert::node_id("node", &request.node)?;
     let by = convert::node_id("by", &request.by)?;
     let removal = request.burial.clone().map(changes::forced_removal);
@@ -148,8 +146,7 @@ fn replace_command(request: &v1::ReplaceNodeRequest, level: FeatureLevel) -> Dec
         }
         return Ok(RingCommand::Rebuild { node, stopped });
     }
-    // Lower levels cannot record the consent, and do not check for keys again.
-    let accept = request.accept && Feature::ReplacementConsent.is_in(level);
+    let accept = request.accept;
     let change = Change::Replace {
         node,
         by,

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use annulus_membership::Mode;
 use annulus_membership::{
     DEFAULT_WARM_UP_MS, MAX_MEMBERS, Rejection, RingCommand, RingConfig, WarmUp, bootstrap_command,
     external::ExternalCommand, founders,
 };
-use annulus_membership::{Feature, Mode};
 use annulus_proto::{
     convert::{self, EpochRef},
     v1::{self, planned_change::Change as Planned},
@@ -107,11 +107,7 @@ pub(super) async fn convert(
     {
         let new_seed = request.seed.is_some_and(|seed| seed != config.seed);
         let new_hash = hash.is_some_and(|hash| hash != config.hash);
-        // Changing a durable ring's hash needs a repartition, which feature level 1 lacks. There the
-        // command goes to the state machine, which rejects it with the same error reason as version 0.1.0.
-        let copies = config.capabilities().rehashes_by_copying
-            && Feature::Repartitions.is_in(admin.context.node.shared().level());
-        if new_seed || (new_hash && copies) {
+        if new_seed || (new_hash && config.capabilities().rehashes_by_copying) {
             return super::repartition::start(admin, call, request_id, name, hash, request).await;
         }
         if new_hash
@@ -344,7 +340,7 @@ pub(super) async fn bootstrap(
 pub(super) async fn list(
     admin: &Admin,
     call: &Call,
-    mut request: v1::ListRingsRequest,
+    request: v1::ListRingsRequest,
 ) -> Result<v1::ListRingsResponse, ApiError> {
     let mut list = match admin.place(call, request.mode).await? {
         (Place::Here, freshness) => v1::ListRingsResponse {
@@ -360,7 +356,7 @@ pub(super) async fn list(
 pub(super) async fn get(
     admin: &Admin,
     call: &Call,
-    mut request: v1::GetRingRequest,
+    request: v1::GetRingRequest,
 ) -> Result<v1::RingStatus, ApiError> {
     super::self_service::check_read(admin, call, &request.ring).await?;
     let ring = convert::ring_name("ring", &request.ring)?;

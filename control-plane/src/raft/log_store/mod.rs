@@ -161,6 +161,16 @@ impl LogStore {
         cache.vote.is_none() && cache.entries.is_empty() && cache.purged.is_none()
     }
 
+    /// Whether an entry that is not purged has such a command. O(entries).
+    pub(super) fn has_command(
+        &self,
+        is_wanted: impl Fn(&annulus_membership::Command) -> bool,
+    ) -> bool {
+        self.cache().entries.values().any(|(entry, _)| {
+            matches!(&entry.payload, Payload::Normal(logged) if is_wanted(&logged.entry().command))
+        })
+    }
+
     /// The ID of the last entry, even if it was purged.
     pub(super) fn last_log_id(&self) -> Option<LogId> {
         let cache = self.cache();

@@ -430,6 +430,11 @@ impl Node {
         lock(&self.inner.contact)
     }
 
+    /// Ends the server.
+    pub(super) fn fail(&self, reason: String) {
+        self.inner.fatal_signal.raise(reason);
+    }
+
     pub(super) fn fatal_reason(&self) -> Option<String> {
         let stopping = self.inner.stopping.load(Ordering::Relaxed);
         self.inner

@@ -16,7 +16,7 @@ use crate::raft::machine_proxy::MachineProxy;
 use crate::raft::network::{Network, Peers};
 use crate::raft::thread::{Runtimes, run_on};
 use crate::raft::types::{Raft, TypeConfig};
-use crate::raft::{Metrics, Shared, Standing, StartError, Timing};
+use crate::raft::{Metrics, Shared, Standing, StartError, Timing, floor};
 
 impl Node {
     pub(super) async fn begin(config: NodeConfig) -> Result<Self, StartError> {
@@ -74,6 +74,14 @@ impl Node {
         if let Err(reason) = node.inner.await_membership().await {
             node.shutdown().await;
             return Err(StartError::Raft { reason });
+        }
+        if floor::is_below(&node) {
+            node.raft().runtime_config().elect(false);
+            if let Err(reason) = floor::check_peers(&node).await {
+                node.shutdown().await;
+                return Err(StartError::OldPeer { reason });
+            }
+            node.update_candidacy();
         }
         node.inner.standing.send_replace(node.standing());
         node.inner.roles.send_replace(node.standing());

@@ -6,19 +6,11 @@ use annulus_test_doubles::servers::{Agent, fresh_id, hello};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_external_ring_needs_level_5_and_has_its_own_defaults() {
+async fn an_external_ring_has_its_own_defaults() {
     let cluster = Cluster::start(1, |_| {}).await;
-    cluster.init_at(4).await;
+    cluster.init().await;
     let mut admin = cluster.admin(1);
     let create = request!(CreateRingRequest { external: true });
-    assert_eq!(
-        refusal(admin.create_ring(create.clone()).await),
-        "FeatureLevelTooLow"
-    );
-    admin
-        .finalize_upgrade(v1::FinalizeUpgradeRequest {})
-        .await
-        .unwrap();
     admin.create_ring(create).await.unwrap();
     let name = RingName::new(RING).unwrap();
     let config = cluster

@@ -1,9 +1,9 @@
 //! The hash by which servers compare their states.
 //!
-//! Servers of different versions compare it, so a released level's hash can never change. Notes and
+//! Servers of different versions compare it, so the previous release's hash cannot change. Notes and
 //! rejection details are left out: they hold text for people, which may be reworded within a level.
 
-use std::{collections::BTreeMap, mem};
+use std::mem;
 
 use annulus_ring::{Handle, HashName, SlotTable};
 use serde::Serialize;
@@ -26,20 +26,16 @@ pub enum HashCache {
 
 impl State {
     /// A hash that is equal on servers with equal states. It detects faults, and is no defense against a
-    /// forged state. O(changed rings) with [`HashCache::Reuse`] from feature level 3, and O(state) otherwise.
+    /// forged state. O(changed rings) with [`HashCache::Reuse`], and O(state) otherwise.
     #[must_use]
     pub fn hash(&self, cache: HashCache) -> [u8; 32] {
         // A new field of the state is hashed with the rest of this copy.
         let mut rest = self.clone();
-        if !self.rules().hashes_by_part {
-            return hash_whole(rest);
-        }
         let rings = mem::take(&mut rest.rings);
         let answers = mem::take(&mut rest.answers);
         let audit = mem::take(&mut rest.audit);
-        let has_binary_tables = self.rules().hashes_binary_tables;
         let parts = (
-            rings.hashes(cache, |ring| hash_ring(ring, has_binary_tables)),
+            rings.hashes(cache, hash_ring),
             answers.queue().hash(cache, hash_answer),
             audit.hashes(cache, hash_part::<Record>),
         );
@@ -47,31 +43,9 @@ impl State {
     }
 }
 
-/// SHA-256 of the rejections' names, followed by the state's JSON.
-fn hash_whole(mut state: State) -> [u8; 32] {
-    let mut rejected = BTreeMap::new();
-    let answers = mem::take(&mut state.answers);
-    for mut answer in answers.queue().iter().cloned() {
-        if let Some(name) = strip_outcome(&mut answer.2) {
-            rejected.insert(answer.1, name);
-        }
-        state.answers.push(answer);
-    }
-    let refused = state.rings.values_mut().flat_map(strip_ring);
-    let mut hasher = Sha256::new();
-    for name in rejected.into_values().chain(refused) {
-        hasher.update(name);
-    }
-    hasher.update(json(&state));
-    hasher.finalize().into()
-}
-
-fn hash_ring(ring: &RingState, has_binary_tables: bool) -> u128 {
+fn hash_ring(ring: &RingState) -> u128 {
     let mut ring = ring.clone();
     let refused = strip_ring(&mut ring);
-    if !has_binary_tables {
-        return hash_part(&(ring, refused));
-    }
     let tables = take_tables(&mut ring);
     hash_part(&(ring, refused, tables))
 }
@@ -304,17 +278,6 @@ mod tests {
             change(changed.rings.get_mut(&name(0)).unwrap(), Slot(slot));
             assert!(hashes.insert(changed.hash(HashCache::Reuse)), "slot {slot}");
         }
-    }
-
-    #[test]
-    fn raising_the_level_drops_the_hashes_of_the_old_rules() {
-        let mut state = cluster(6);
-        apply(&mut state, 1, on_ring(0, create()));
-        let _ = state.hash(HashCache::Reuse);
-        let level = FeatureLevel(7);
-        apply(&mut state, 2, Command::RaiseLevel { level });
-        assert_eq!(state.feature_level, level);
-        assert_eq!(state.hash(HashCache::Reuse), from_scratch(&state));
     }
 
     #[test]

@@ -129,8 +129,6 @@ pub(crate) struct Rules {
     pub(crate) plans_restarts: bool,
     /// Whether a recovered ring keeps its load balancer's settings.
     pub(crate) balances_load: bool,
-    /// Whether the state's hash is built from the cached hashes of its parts.
-    pub(crate) hashes_by_part: bool,
     /// Whether a plain cache ring's transition proceeds without a member that is declared dead, even if
     /// nobody has confirmed that it is stopped.
     pub(crate) skips_dead_cache_members: bool,
@@ -183,8 +181,6 @@ pub(crate) struct Rules {
     pub(crate) keeps_finished_slots: bool,
     /// Whether an external ring's snapshots name the last move to each member.
     pub(crate) publishes_received: bool,
-    /// Whether the state's hash covers a ring's tables in binary form, instead of as JSON.
-    pub(crate) hashes_binary_tables: bool,
     /// Whether moves outside maintenance pass over a new owner to which they keep failing, and the end of a
     /// maintenance cancels its handovers.
     pub(crate) passes_over_heirs: bool,
@@ -215,7 +211,6 @@ const LEVEL_1: Rules = Rules {
     fails_over_by_slot: false,
     plans_restarts: false,
     balances_load: false,
-    hashes_by_part: false,
     skips_dead_cache_members: false,
     yields_to_later_changes: false,
     fails_over_to_outgoing: false,
@@ -239,7 +234,6 @@ const LEVEL_1: Rules = Rules {
     unblocks_maintenance: false,
     keeps_finished_slots: false,
     publishes_received: false,
-    hashes_binary_tables: false,
     passes_over_heirs: false,
     recovery_reason: recovered,
 };
@@ -257,7 +251,6 @@ const LEVEL_3: Rules = Rules {
     fails_over_by_slot: true,
     plans_restarts: true,
     balances_load: true,
-    hashes_by_part: true,
     ..LEVEL_2
 };
 /// Released in 0.3.0. Do not edit.
@@ -292,7 +285,6 @@ const LEVEL_6: Rules = Rules {
 /// Released in 0.6.0. Do not edit.
 const LEVEL_7: Rules = Rules {
     keeps_finished_slots: true,
-    hashes_binary_tables: true,
     spreads_each_move: true,
     interrupts_copies: true,
     unblocks_maintenance: true,

@@ -178,7 +178,7 @@ impl<S: Suite> World<S> {
             self.fail("REPLICAS-EQUAL", "the serde forms differ".to_owned());
         }
         let cache = annulus_membership::HashCache::Reuse;
-        if self.state.feature_level.0 >= 3 && self.state.hash(cache) != self.twin.hash(cache) {
+        if self.state.hash(cache) != self.twin.hash(cache) {
             self.fail("REPLICAS-EQUAL", "the state hashes differ".to_owned());
         }
         self.compare_twins();

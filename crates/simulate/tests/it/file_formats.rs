@@ -136,6 +136,7 @@ fn each_line_of_a_request_log_is_one_request() {
     }
     let long = read("a\nb\n".repeat(150), false).expect("a log");
     assert_eq!(long.len(), 300);
+    assert_eq!(read("a\nb\na\nb\nkey\na\n", false).unwrap().len(), 6);
 }
 
 #[test]
