@@ -58,9 +58,7 @@ fn run_command() -> ExitCode {
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.global.normalize(&matches);
     let daemon = is_daemon(&cli.command);
-    // The store reports the progress of a conversion through the log.
-    let converts = matches!(cli.command, Command::Kv(KvCommand::Downgrade { .. }));
-    let runtime = match process::start(&cli.global, daemon, daemon || converts) {
+    let runtime = match process::start(&cli.global, daemon) {
         Ok(runtime) => runtime,
         Err(failure) => return end(Err(failure), None, cli.global.output),
     };

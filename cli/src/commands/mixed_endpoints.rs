@@ -26,9 +26,7 @@ enum Policy {
 fn policy(command: &Command) -> Policy {
     match command {
         Command::Operator(command) => operator_policy(command),
-        Command::Kv(
-            KvCommand::Serve(_) | KvCommand::Verify { .. } | KvCommand::Downgrade { .. },
-        )
+        Command::Kv(KvCommand::Serve(_) | KvCommand::Verify { .. })
         | Command::Dev(_)
         | Command::Serve(_)
         | Command::Relay(_)

@@ -1,6 +1,5 @@
 //! Audit records for what the leader does by itself.
 
-use annulus_membership::Feature;
 use annulus_membership::{
     ChangeId, Command, RingCommand,
     audit::{AUTO_BALANCE, Action, SYSTEM},
@@ -17,9 +16,7 @@ pub(super) fn automatic(context: &Context, command: Command) -> Command {
         return command;
     };
     let (name, details, reason) = match own {
-        RingCommand::Change { change, .. } | RingCommand::Requested { change, .. }
-            if Feature::Audit.is_in(context.node.shared().level()) =>
-        {
+        RingCommand::Change { change, .. } | RingCommand::Requested { change, .. } => {
             let node = change.node().map(|node| format!("node={node}"));
             let name = format!("auto_{}", change.kind());
             (name, node.unwrap_or_default(), String::new())

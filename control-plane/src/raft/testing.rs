@@ -341,3 +341,26 @@ pub async fn diverge(node: &Node) {
 pub async fn block_hashing(node: &Node) -> impl Send + use<> {
     node.shared().hashes.known.clone().lock_owned().await
 }
+
+/// Makes an empty server a cluster of its own at feature level 1, as version 0.1.0 did.
+///
+/// # Panics
+/// If the server has a log already.
+pub async fn init_at_level_1(node: &Node, endpoint: &str) {
+    let servers = [(node.server_id(), openraft::BasicNode::new(endpoint))];
+    let initialized = node
+        .raft()
+        .initialize(std::collections::BTreeMap::from(servers));
+    initialized.await.expect("an empty server");
+    let entry = super::types::LogEntry::new(annulus_membership::Entry {
+        wall_ms: 0,
+        request_id: None,
+        command: annulus_membership::Command::Init {
+            cluster_id: annulus_ring::ClusterId(1),
+        },
+    });
+    let entry = entry.expect("the entry serializes");
+    while node.raft().client_write(entry.clone()).await.is_err() {
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+}

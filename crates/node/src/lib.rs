@@ -86,7 +86,7 @@ impl Node {
     #[must_use = "return it from `main`"]
     pub fn run(self, setup: impl FnOnce(&mut Services) + Send + 'static) -> ExitCode {
         let Self { global, args } = &self;
-        let result = process::start(global, true, true).and_then(|runtime| {
+        let result = process::start(global, true).and_then(|runtime| {
             let result =
                 runtime.block_on(serve::run(global, args, serve::KEYS, Some(Box::new(setup))));
             // A closure may still be running.

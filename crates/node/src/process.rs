@@ -24,9 +24,9 @@ const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// Short enough that consecutive handovers do not add up in a node's peak memory.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Starts the log, in a daemon's form if it `logs_progress`, and the runtime.
-pub fn start(global: &Global, is_daemon: bool, logs_progress: bool) -> Result<Runtime> {
-    let started = logging::start(logs_progress, global.log_format).and_then(|()| start_runtime());
+/// Starts the log and the runtime.
+pub fn start(global: &Global, is_daemon: bool) -> Result<Runtime> {
+    let started = logging::start(is_daemon, global.log_format).and_then(|()| start_runtime());
     let runtime = started.map_err(|error| {
         let next = "raise the limit on threads (`ulimit -u`)";
         Failure::failed(format!("cannot start threads: {error}"), next)

@@ -73,7 +73,7 @@ LIFECYCLE = {
         "a_change_records_the_slots_and_entries_that_it_did_not_move",
     ],
     "contained": [
-        "a_dead_member_leaves_a_cache_with_one_replica_at_once_from_level_4",
+        "a_dead_member_leaves_a_cache_with_one_replica_at_once",
         "a_second_drain_joins_the_first_instead_of_receiving_its_slots",
         "a_member_that_returns_regains_its_slots_while_a_join_waits_for_a_dead_node",
         "a_new_replica_is_promoted_only_in_place_of_a_switched_owner_that_is_down",

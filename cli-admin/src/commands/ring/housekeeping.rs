@@ -38,13 +38,13 @@ pub struct SetArgs {
     /// How long nodes keep tombstones, and replicas of slots that moved away
     #[arg(long, group = "what", value_name = "TIME", value_parser = parse_duration)]
     pub grace: Option<Duration>,
-    /// Cache only: maximum warm-up time of incoming replicas, or "off"; needs feature level 5
+    /// Cache only: maximum warm-up time of incoming replicas, or "off"
     #[arg(long, group = "what", value_name = "TIME", value_parser = |text: &str| Limit::try_from(text.to_owned()))]
     pub warm_up: Option<Limit>,
     /// Cache only: end the warm-up early at this many hits per 1,000 lookups, or never with 0
     #[arg(long, group = "what", value_name = "PERMILLE", value_parser = value_parser!(u32).range(0..=1_000))]
     pub hit_ratio: Option<u32>,
-    /// External rings: how many moves advance at a time, from 1 to 64; needs feature level 6
+    /// External rings: how many moves advance at a time, from 1 to 64
     #[arg(long, group = "what", value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
     #[arg(conflicts_with_all = ["soak", "warm_up", "hit_ratio"])]
     pub concurrent_moves: Option<u32>,

@@ -87,7 +87,7 @@ pub(crate) const REMOVAL_LOSES_STATE: &str = "each slot has one replica, so the 
 pub struct AutoRemoveArgs {
     /// Ring name
     pub ring: RingName,
-    /// Remove a node after it has been down this long: at least 10m, or 1s on an exclusive ring or, from feature level 4, a cache
+    /// Remove a node after it has been down this long: at least 10m, or 1s on an exclusive ring or a cache
     #[arg(long, value_name = "TIME", value_parser = parse_duration, required_unless_present = "off")]
     pub after: Option<Duration>,
     /// Disable automatic removal (the default)

@@ -1,8 +1,7 @@
 //! Operators' calls about the members of an external ring, and the refusal of calls that need agents.
 
 use annulus_membership::{
-    Change, Command, DEFAULT_WEIGHT, Feature, Operation, Rejection, RingCommand, RingState, Spans,
-    State,
+    Change, Command, DEFAULT_WEIGHT, Operation, Rejection, RingCommand, RingState, Spans, State,
     advice::for_rejection,
     external::{ExternalCommand, MOVE_LIMITS},
 };
@@ -159,18 +158,12 @@ pub(super) async fn set_owner(
         let reason = "is required: the epoch that the caller read before it asked the store";
         return Err(ApiError::field("expected_term", reason));
     }
-    let takes_outgoing = Feature::ReplicatedStores.is_in(admin.context.node.shared().level());
     let mut selection = None;
     let response = propose_derived(admin, call, &request.request_id, &request.ring, |ring| {
         let slots = match request.from.as_str() {
             "" => named_slots(ring, &request.slots)?,
             from => {
-                let slots = inherited_slots(
-                    ring,
-                    &convert::node_id("from", from)?,
-                    &node,
-                    takes_outgoing,
-                )?;
+                let slots = inherited_slots(ring, &convert::node_id("from", from)?, &node)?;
                 selection = Some(format!(
                     "{node} took slots {} from {from}",
                     Spans::of(slots.clone())
@@ -249,12 +242,7 @@ fn named_slots(ring: &RingState, spans: &[v1::SlotSpan]) -> Result<Vec<Slot>, Ap
 
 /// The slots that `from` owns and `node` follows. Finding none is an error, because another replica may have
 /// been promoted first.
-fn inherited_slots(
-    ring: &RingState,
-    from: &NodeId,
-    node: &NodeId,
-    takes_outgoing: bool,
-) -> Result<Vec<Slot>, ApiError> {
+fn inherited_slots(ring: &RingState, from: &NodeId, node: &NodeId) -> Result<Vec<Slot>, ApiError> {
     let (old, new) = (member(ring, from)?.handle, member(ring, node)?.handle);
     let slots: Vec<_> = ring
         .slots
@@ -262,10 +250,7 @@ fn inherited_slots(
         .filter(|slot| {
             let set = ring.slots.list(*slot);
             // Until an activation, the store can also elect the replica that has just left the set.
-            let before = ring
-                .external
-                .unactivated_set(*slot)
-                .filter(|_| takes_outgoing);
+            let before = ring.external.unactivated_set(*slot);
             let set = before
                 .filter(|_| !set.contains(&new))
                 .map_or(set, |earlier| earlier.as_slice());

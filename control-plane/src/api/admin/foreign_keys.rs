@@ -3,7 +3,6 @@
 //! The counts come from heartbeats, so this runs before a command is proposed and never in `decide`. The
 //! reconciler checks a queued change again before it starts.
 
-use annulus_membership::Feature;
 use std::{collections::BTreeSet, time::Duration};
 
 use annulus_membership::{
@@ -197,10 +196,9 @@ pub(super) fn needs_mark(admin: &Admin, name: &RingName, command: &RingCommand) 
     };
     // The bootstrap checks the joins that precede it.
     let applies = |ring: &RingState| ring.founded && ring.capabilities().may_drop_entries;
-    admin.context.read_state(|state| {
-        Feature::KeepingForeignKeys.is_in(state.feature_level)
-            && state.rings.get(name).is_some_and(applies)
-    })
+    admin
+        .context
+        .read_state(|state| state.rings.get(name).is_some_and(applies))
 }
 
 /// Returns the notes for a bootstrap, which keeps the keys in the slots that each node owns. Without `accept`, fails

@@ -1,9 +1,8 @@
 //! Lets a node's own certificate join and drain that node, on a ring that allows it.
 
-use annulus_membership::Feature;
 use annulus_membership::{Change, ChangeId, Requester, RingCommand, RingState};
 use annulus_proto::v1;
-use annulus_ring::{FeatureLevel, RingName};
+use annulus_ring::RingName;
 use annulus_security::Role;
 
 use super::{Admin, Decoded};
@@ -91,13 +90,13 @@ pub(super) async fn check_change(
     check(admin, call, ring, is_own).await
 }
 
-/// `command` as the request of a node that is stopping, where the feature level can record that.
-pub(super) fn on_exit(command: RingCommand, level: FeatureLevel) -> RingCommand {
+/// `command` as the request of a node that is stopping.
+pub(super) fn on_exit(command: RingCommand) -> RingCommand {
     match command {
         RingCommand::Change {
             change,
             expected_layout_epoch,
-        } if Feature::SelfService.is_in(level) => RingCommand::Requested {
+        } => RingCommand::Requested {
             by: Requester::Node,
             change,
             expected_layout_epoch,

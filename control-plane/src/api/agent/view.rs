@@ -33,7 +33,7 @@ impl Session {
                     safety_window_ms: known.config.safety_window_ms,
                     exclusive: known.mode() == Mode::Exclusive,
                     warm_up_limit_ms: known.current_warm_up().limit_ms(),
-                    refill: (state.wants_losses(known) || known.running_refill().is_some())
+                    refill: (known.wants_losses() || known.running_refill().is_some())
                         .then(|| refill(known, &self.hello.node_id)),
                 }),
                 converting: known.conversion.is_some(),

@@ -118,10 +118,9 @@ fn step(
     }
 }
 
-/// Whether `decide` would accept this end of a batch, in the command that the leader uses at this level.
+/// Whether `decide` would accept this end of a batch.
 pub(crate) fn passes(state: &State, ring: &RingState, end: &HandOver) -> bool {
-    let rules = state.rules();
-    step(ring, end, rules.concurrent_batches.then_some(rules)).is_ok()
+    step(ring, end, Some(state.rules())).is_ok()
 }
 
 fn running(ring: &RingState, batch: BatchId) -> Result<&HandoverBatch, Rejection> {

@@ -6,7 +6,7 @@ use annulus_ring::{Handle, Member};
 
 use super::{Fault, Purpose};
 use crate::{
-    model::{RingState, State},
+    model::RingState,
     reports::{Reports, current},
 };
 
@@ -48,11 +48,9 @@ impl Reports {
     }
 
     /// Finds the replicas of a cache that writers should skip without waiting for the down time.
-    pub(crate) fn find_announced_stops(&mut self, state: &State, ring: &RingState) {
+    pub(crate) fn find_announced_stops(&mut self, ring: &RingState) {
         let config = &ring.config;
-        let applies = state.rules().marks_down_at_exit
-            && !config.capabilities().writes_to_quorum
-            && config.replication.rf > 1;
+        let applies = !config.capabilities().writes_to_quorum && config.replication.rf > 1;
         let stopping = ring
             .members
             .values()

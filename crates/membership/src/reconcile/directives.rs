@@ -106,9 +106,7 @@ pub fn directive(
         .batches
         .first()
         .map_or(ring.last_batch, |oldest| BatchId(oldest.id.0 - 1));
-    let concurrent = state.rules().concurrent_batches;
-    let collects = state.rules().collects_tombstones
-        && ring.capabilities().collects_tombstones
+    let collects = ring.capabilities().collects_tombstones
         && ring.paused.is_none()
         && ring.held.is_none()
         && ring.repartition.is_none();
@@ -127,11 +125,7 @@ pub fn directive(
             }),
         everyone_adopted: reports.everyone_adopted,
         batches: batches.collect(),
-        last_batch: if concurrent {
-            ring.last_batch
-        } else {
-            BatchId(0)
-        },
+        last_batch: ring.last_batch,
         batches_over,
         joint: own.map_or_else(Vec::new, |own| joint(ring, reports, assignments.joint(own))),
         verify: own.map_or(&[][..], |own| assignments.verify(own)).to_vec(),

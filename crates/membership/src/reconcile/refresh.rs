@@ -75,12 +75,11 @@ impl Reports {
         let since = |id: &ChangeId| self.declared_dead_since.get(id).copied().unwrap_or(now_ms);
         self.declared_dead_since = removals.map(|(id, _)| (*id, since(id))).collect();
         self.excuse(ring, now_ms);
-        self.find_announced_stops(state, ring);
+        self.find_announced_stops(ring);
         self.schedule_probes(ring, now_ms);
         self.by_slot = state.rules().fails_over_by_slot;
         self.plans_restarts = state.rules().plans_restarts;
         self.fails_over_to_outgoing = state.rules().fails_over_to_outgoing;
-        self.promotes_incoming = state.rules().promotes_incoming;
         self.recovers_cache = crate::rules::cache::recovers_by_itself(state, ring);
         self.warm_up.see(ring, now_ms);
         self.aborts_for_drops = state.rules().aborts_for_drops;

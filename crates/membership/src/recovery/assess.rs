@@ -124,7 +124,7 @@ pub fn assess(
         .cloned()
         .collect();
     let newest = ViewId::of(&ring);
-    let entries = entries::decide(state, &mut ring, nodes, &reported);
+    let entries = entries::decide(&mut ring, nodes, &reported);
     raise_counters(&mut ring, known, nodes);
     ring.generation = ring.generation.max(state.generation_floor);
     let (slots_changed, owners_changed) = changed_slots(known, &ring);

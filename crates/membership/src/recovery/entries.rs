@@ -11,7 +11,7 @@ use std::{
 use annulus_ring::{Generation, NodeId};
 
 use super::{NodeState, ViewId};
-use crate::model::{RingState, State};
+use crate::model::RingState;
 
 /// What a recovery does to the entries of a plain cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,7 +45,6 @@ impl Display for Entries {
 /// Sets [`RingState::kept_generation`] of the state to recover, whose counters have not been raised yet. Returns
 /// `None` unless it is a plain cache.
 pub(super) fn decide(
-    state: &State,
     ring: &mut RingState,
     nodes: &[NodeState],
     reported: &BTreeSet<NodeId>,
@@ -53,7 +52,7 @@ pub(super) fn decide(
     if !ring.capabilities().may_drop_entries {
         return None;
     }
-    let doubt = doubt(state, ring, nodes, reported);
+    let doubt = doubt(ring, nodes, reported);
     if doubt.is_some() {
         ring.kept_generation = Generation(0);
     } else if ring.kept_generation.is_zero() {
@@ -69,15 +68,7 @@ pub(super) fn decide(
 }
 
 /// Why entries may be stale. Reasons that waiting cannot remove come first.
-fn doubt(
-    state: &State,
-    ring: &RingState,
-    nodes: &[NodeState],
-    reported: &BTreeSet<NodeId>,
-) -> Option<String> {
-    if !state.rules().keeps_recovered_entries {
-        return Some("the restored cluster is below feature level 5".to_owned());
-    }
+fn doubt(ring: &RingState, nodes: &[NodeState], reported: &BTreeSet<NodeId>) -> Option<String> {
     if let Some(transition) = &ring.transition {
         return Some(format!("transition {} is running", transition.id));
     }

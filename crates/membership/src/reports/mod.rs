@@ -118,8 +118,6 @@ pub struct Reports {
     pub(crate) plans_restarts: bool,
     /// Whether the feature level lets an outgoing replica take over before the joint step.
     pub(crate) fails_over_to_outgoing: bool,
-    /// Whether the feature level lets a cache's new replica take over after the switch.
-    pub(crate) promotes_incoming: bool,
     /// Whether the ring is a plain cache whose lost servers the leader works around.
     pub(crate) recovers_cache: bool,
     /// Whether the feature level keeps slots from a replica that has dropped writes.

@@ -6,6 +6,7 @@
 //!   row to `RULES`. Later changes share that level until it is released.
 //! - To change a rule, add a field to [`Rules`] and keep the old value (or function) in the rows
 //!   of released levels. `decide` and `evolve` read [`State::rules`]; they never compare levels.
+//! - A rule that only a running leader reads needs no field once [`FeatureLevel::FLOOR`] has it.
 //! - To add a command or a command field, give its level in [`Command::level`].
 //! - To use a feature outside the state machine, or in the table of [`Mode::first_level`], name it in [`Feature`].
 //! - A new state or snapshot field must be omitted while it has its default value, and only a
@@ -113,14 +114,10 @@ pub(crate) struct Rules {
     /// Whether a cache ring's transition proceeds without an outgoing owner that is declared dead
     /// and stopped. A slot with one replica cannot fail over, so it would wait forever.
     pub(crate) skips_stopped_cache_owners: bool,
-    /// Whether the leader runs batches concurrently, through [`RingCommand::HandOvers`].
-    pub(crate) concurrent_batches: bool,
     /// Whether durable rings with rf 1 move slots. Copied to each ring, where preflight checks read it.
     pub(crate) moves_single_replicas: bool,
     /// Whether an entry is recorded at its own time, even if an earlier entry had a later one.
     pub(crate) time_may_fall: bool,
-    /// Whether directives let owners collect tombstones.
-    pub(crate) collects_tombstones: bool,
     /// Whether [`RingCommand::HandOvers`] may start the failover of an owner that is not marked down,
     /// and whether the leader proposes [`RingCommand::Requeue`].
     pub(crate) fails_over_by_slot: bool,
@@ -140,27 +137,14 @@ pub(crate) struct Rules {
     /// Whether changes record who asked for them, and an exclusive ring renews terms, records lost state and moves
     /// up to [`crate::MAX_SEALED`] slots in a batch.
     pub(crate) hands_over_at_exit: bool,
-    /// Whether the leader proposes [`RingCommand::PromoteIncoming`].
-    pub(crate) promotes_incoming: bool,
-    /// Whether the leader proposes [`RingCommand::RefuseJoin`].
-    pub(crate) rechecks_foreign_keys: bool,
     /// Whether a plain cache ring may remove a dead member within seconds and records when members go down, and whether
     /// the leader repeats a purged warm-up and proposes [`RingCommand::RecordCold`] and [`RingCommand::Salvage`].
     pub(crate) recovers_caches: bool,
-    /// Whether the leader proposes [`RingCommand::AbortUnreadable`], and records a cache's dropped entries by
-    /// reason and after the switch.
-    pub(crate) counts_drops: bool,
     /// Whether the leader also aborts a cache's change that would lose a key for another cause than its format, and
     /// whether a maintenance records that no such loss was accepted.
     pub(crate) aborts_for_drops: bool,
-    /// Whether a recovery may tell a plain cache's nodes that their entries are still valid.
-    pub(crate) keeps_recovered_entries: bool,
     /// Whether a ring records its automatic removals.
     pub(crate) records_removals: bool,
-    /// Whether the leader marks a cache's replica down as soon as it stops in an operator's maintenance.
-    pub(crate) marks_down_at_exit: bool,
-    /// Whether the leader proposes [`RingCommand::Refill`].
-    pub(crate) refills_replicas: bool,
     /// Whether it does so on a ring without a warm-up too.
     pub(crate) refills_without_warm_up: bool,
     /// Whether a recovered ring keeps the measure that its balancer evens out.
@@ -169,8 +153,6 @@ pub(crate) struct Rules {
     pub(crate) orders_elections: bool,
     /// Whether an external ring records the token of each slot's last activation.
     pub(crate) records_activations: bool,
-    /// Whether the bootstrap of an external ring warns if it has too few slots.
-    pub(crate) warns_of_few_slots: bool,
     /// Whether each move of an external ring takes its incoming member from a zone that the slot would otherwise lack.
     pub(crate) spreads_each_move: bool,
     /// Whether a member's maintenance ends the claims of the copies that it receives, and no claim of a fence.
@@ -204,31 +186,22 @@ const LEVEL_1: Rules = Rules {
     snapshot_format: 1,
     placement_version: 1,
     skips_stopped_cache_owners: false,
-    concurrent_batches: false,
     moves_single_replicas: false,
     time_may_fall: false,
-    collects_tombstones: false,
     fails_over_by_slot: false,
     plans_restarts: false,
     balances_load: false,
     skips_dead_cache_members: false,
     yields_to_later_changes: false,
     fails_over_to_outgoing: false,
-    promotes_incoming: false,
     hands_over_at_exit: false,
-    rechecks_foreign_keys: false,
     recovers_caches: false,
-    counts_drops: false,
     aborts_for_drops: false,
-    keeps_recovered_entries: false,
     records_removals: false,
-    marks_down_at_exit: false,
-    refills_replicas: false,
     refills_without_warm_up: false,
     keeps_balance_measure: false,
     orders_elections: false,
     records_activations: false,
-    warns_of_few_slots: false,
     spreads_each_move: false,
     interrupts_copies: false,
     unblocks_maintenance: false,
@@ -240,9 +213,7 @@ const LEVEL_1: Rules = Rules {
 /// Released in 0.1.1. Do not edit.
 const LEVEL_2: Rules = Rules {
     skips_stopped_cache_owners: true,
-    concurrent_batches: true,
     moves_single_replicas: true,
-    collects_tombstones: true,
     ..LEVEL_1
 };
 /// Released in 0.2.0. Do not edit.
@@ -258,19 +229,13 @@ const LEVEL_4: Rules = Rules {
     skips_dead_cache_members: true,
     yields_to_later_changes: true,
     fails_over_to_outgoing: true,
-    promotes_incoming: true,
     hands_over_at_exit: true,
-    rechecks_foreign_keys: true,
     recovers_caches: true,
     ..LEVEL_3
 };
 /// Released in 0.4.0. Do not edit. It also adds external rings.
 const LEVEL_5: Rules = Rules {
-    counts_drops: true,
-    keeps_recovered_entries: true,
     records_removals: true,
-    marks_down_at_exit: true,
-    refills_replicas: true,
     keeps_balance_measure: true,
     recovery_reason: recovered_at_level_5,
     ..LEVEL_4
@@ -278,7 +243,6 @@ const LEVEL_5: Rules = Rules {
 /// Released in 0.5.0. Do not edit.
 const LEVEL_6: Rules = Rules {
     orders_elections: true,
-    warns_of_few_slots: true,
     recovery_reason: recovered,
     ..LEVEL_5
 };

@@ -8,18 +8,10 @@ use std::{borrow::Cow, collections::BTreeSet};
 
 use annulus_ring::{Handle, NodeId, Slot, SlotTable, Step};
 
-use crate::model::{RingState, State, TransitionState, WarmUp};
+use crate::model::{RingState, TransitionState, WarmUp};
 
 /// The time limit of a refill on a ring without a warm-up.
 const DEFAULT_WARM_UP: WarmUp = WarmUp::Time { time_ms: 600_000 };
-
-impl State {
-    /// Whether the members of `ring` should report the slots whose entries they lose.
-    #[must_use]
-    pub fn wants_losses(&self, ring: &RingState) -> bool {
-        self.rules().refills_replicas && ring.has_refill_settings()
-    }
-}
 
 impl TransitionState {
     /// Whether the transition refills replicas, instead of changing the placement.
@@ -36,7 +28,9 @@ impl RingState {
         !self.capabilities().seals_handovers && quorums.old.rf.max(quorums.new.rf) > 1
     }
 
-    fn has_refill_settings(&self) -> bool {
+    /// Whether the members should report the slots whose entries they lose.
+    #[must_use]
+    pub fn wants_losses(&self) -> bool {
         self.has_refillable_replicas()
             && (!self.config.warm_up.is_none() || self.refills.needs_no_warm_up)
     }
@@ -55,7 +49,7 @@ impl RingState {
     /// Whether the leader knows which replicas are filled, and refills the others.
     #[must_use]
     pub fn refills_replicas(&self) -> bool {
-        self.refills.is_supported && self.has_refill_settings()
+        self.refills.is_supported && self.wants_losses()
     }
 
     /// The running transition, if it is a refill.

@@ -160,13 +160,6 @@ fn the_oldest_record_makes_room_for_a_new_one() {
 }
 
 #[test]
-fn feature_level_4_records_no_removal() {
-    let mut world = cache(FeatureLevel(4), 1);
-    assert!(dies(&mut world, "a"));
-    assert_eq!(world.ring_state().auto_removals, []);
-}
-
-#[test]
 fn status_says_why_a_removal_is_left_to_the_operator() {
     let mut world = cache(FeatureLevel::NEWEST, 3);
     assert!(!dies(&mut world, "a"));

@@ -184,13 +184,8 @@ fn a_transition_waits_before_a_joint_step_that_would_stop_writes() {
 #[test]
 #[ignore = "slow"]
 fn an_outgoing_replica_takes_over_and_only_from_the_joint_step_on_needs_a_rollback() {
-    for (level, step, rollbacks) in [
-        (3, Step::Copying, 1),
-        (NEWEST, Step::Copying, 0),
-        (NEWEST, Step::Joint, 1),
-        (NEWEST, Step::Switched, 1),
-    ] {
-        let mut world = ring_of(FeatureLevel(level), &["a", "b", "c"]);
+    for (step, rollbacks) in [(Step::Copying, 0), (Step::Joint, 1), (Step::Switched, 1)] {
+        let mut world = ring_of(FeatureLevel(NEWEST), &["a", "b", "c"]);
         let mut changes = Vec::new();
         for node in ["d", "e"] {
             world.agent(node, node, 100);
@@ -202,7 +197,7 @@ fn an_outgoing_replica_takes_over_and_only_from_the_joint_step_on_needs_a_rollba
         let commands = run(&mut world, BOUND_MS, |_, _| ());
         let is_requeue = |command: &&RingCommand| matches!(command, RingCommand::Requeue { .. });
         let requeues = commands.iter().filter(is_requeue).count();
-        assert_eq!(requeues, rollbacks, "level {level}, {step}");
+        assert_eq!(requeues, rollbacks, "{step}");
         assert!(!world.owns(&id("a")), "{step}");
         assert_eq!(stopped(&world), [], "{step}");
         world.silent.clear();

@@ -270,19 +270,12 @@ fn an_unreadable_entry_aborts_neither_a_removal_nor_the_drain_of_a_stopping_node
 }
 
 #[test]
-fn an_unreadable_entry_aborts_nothing_at_level_4_or_without_a_warm_up() {
-    let released = "the cache is colder than planned: entries skipped: 1";
-    for (level, warm_up, expected) in [
-        (FeatureLevel(4), BY_TIME, Some(released)),
-        (FeatureLevel::NEWEST, WarmUp::None, None),
-    ] {
-        let mut world = cache(level, warm_up, 0);
-        let join = world.join("x").unwrap();
-        reach(&mut world, Step::Writing);
-        cannot_read(&mut world, "x", 1, 0);
-        let result = outcome(&mut world, join).map(|cold| cold.to_string());
-        assert_eq!(result.as_deref(), expected);
-    }
+fn an_unreadable_entry_aborts_nothing_without_a_warm_up() {
+    let mut world = cache(FeatureLevel::NEWEST, WarmUp::None, 0);
+    let join = world.join("x").unwrap();
+    reach(&mut world, Step::Writing);
+    cannot_read(&mut world, "x", 1, 0);
+    assert_eq!(outcome(&mut world, join), None);
 }
 
 #[test]
@@ -343,12 +336,8 @@ fn a_refused_rollback_does_not_advise_a_change_that_would_abort() {
 
 #[test]
 fn an_unfinished_warm_up_estimates_its_keys_if_every_source_knows_its_size() {
-    for (level, unreported, is_known) in [
-        (FeatureLevel::NEWEST, 0, true),
-        (FeatureLevel::NEWEST, 1, false),
-        (FeatureLevel(4), 0, false),
-    ] {
-        let mut world = cache(level, BY_TIME, 0);
+    for (unreported, is_known) in [(0, true), (1, false)] {
+        let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);
         for (node, (slots, _)) in world.ring_state().shares().into_iter().skip(unreported) {
             world.reports.set_stored_keys(&node, 10 * u64::from(slots));
         }
@@ -364,20 +353,15 @@ fn an_unfinished_warm_up_estimates_its_keys_if_every_source_knows_its_size() {
 
 #[test]
 fn a_join_that_rolls_back_keeps_the_counts_of_its_node() {
-    for (level, expected) in [
-        (FeatureLevel::NEWEST, Some(unreadable(5))),
-        (FeatureLevel(4), None),
-    ] {
-        let mut world = cache(level, BY_TIME, 3_600_000);
-        let change = world.join("x").unwrap();
-        reach(&mut world, Step::Switched);
-        cannot_read(&mut world, "x", 2, 2);
-        cannot_read(&mut world, "a", 0, 3);
-        world.ring_command(RingCommand::Abort { change }).unwrap();
-        world.run_to_rest();
-        let cold = world.ring_state().changes[&change].cold;
-        assert_eq!(cold.map(|cold| cold.dropped), expected);
-    }
+    let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 3_600_000);
+    let change = world.join("x").unwrap();
+    reach(&mut world, Step::Switched);
+    cannot_read(&mut world, "x", 2, 2);
+    cannot_read(&mut world, "a", 0, 3);
+    world.ring_command(RingCommand::Abort { change }).unwrap();
+    world.run_to_rest();
+    let cold = world.ring_state().changes[&change].cold;
+    assert_eq!(cold.map(|cold| cold.dropped), Some(unreadable(5)));
 }
 
 #[test]

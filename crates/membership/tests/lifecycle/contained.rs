@@ -60,32 +60,33 @@ fn without_copies(_: &str, report: &mut Report) {
 }
 
 #[test]
-fn a_dead_member_leaves_a_cache_with_one_replica_at_once_from_level_4() {
+fn a_dead_member_leaves_a_cache_with_one_replica_at_once() {
     let config = World::cache(5, 1, WarmUp::Time { time_ms: 600_000 });
-    for (level, stopped) in (3..=NEWEST).flat_map(|level| [(level, false), (level, true)]) {
-        let mut world = ring_of(level, config.clone(), &NINE[..3]);
+    for stopped in [false, true] {
+        let mut world = ring_of(NEWEST, config.clone(), &NINE[..3]);
         let removal = remove_dead(&mut world, "c1", stopped);
         run(&mut world, 5_000, without_copies);
-        let is_done = phase(&world, removal) == ChangePhase::Done;
-        assert_eq!(is_done, level >= 4, "level {level}, stopped: {stopped}");
+        assert_eq!(
+            phase(&world, removal),
+            ChangePhase::Done,
+            "stopped: {stopped}"
+        );
     }
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_second_drain_joins_the_first_instead_of_receiving_its_slots() {
-    for (level, expected) in [(3, 0), (NEWEST, 1)] {
-        let mut world = ring_of(level, World::config(6, 3), &NINE);
-        let first = world.drain("a1").unwrap();
-        run(&mut world, 5_000, without_copies);
-        assert_eq!(world.step(), Some(Step::Copying));
-        let second = world.drain("a2").unwrap();
-        let commands = run(&mut world, 5_000, without_copies);
-        assert_eq!(requeues(&commands), expected);
-        assert_eq!(phase(&world, first) == phase(&world, second), level >= 4);
-        world.run_to_rest();
-        assert_eq!(world.ring_state().members.len(), 7);
-    }
+    let mut world = ring_of(NEWEST, World::config(6, 3), &NINE);
+    let first = world.drain("a1").unwrap();
+    run(&mut world, 5_000, without_copies);
+    assert_eq!(world.step(), Some(Step::Copying));
+    let second = world.drain("a2").unwrap();
+    let commands = run(&mut world, 5_000, without_copies);
+    assert_eq!(requeues(&commands), 1);
+    assert_eq!(phase(&world, first), phase(&world, second));
+    world.run_to_rest();
+    assert_eq!(world.ring_state().members.len(), 7);
 }
 
 #[test]
@@ -284,15 +285,13 @@ fn a_new_replica_is_promoted_only_in_place_of_a_switched_owner_that_is_down() {
 #[test]
 fn a_drain_of_a_faulty_joiner_aborts_its_join() {
     let config = World::cache(5, 2, WarmUp::Time { time_ms: 600_000 });
-    for (level, expected) in [(3, false), (NEWEST, true)] {
-        let mut world = ring_of(level, config.clone(), &NINE[..3]);
-        world.agent("a2", "a", 100);
-        let join = world.join("a2").unwrap();
-        run(&mut world, 5_000, without_copies);
-        reports_problem(&mut world, "a2", Severity::Warning);
-        let drain = world.drain("a2").unwrap();
-        run(&mut world, 5_000, without_copies);
-        assert_eq!(phase(&world, join) == ChangePhase::Aborted, expected);
-        assert_eq!(phase(&world, drain).ended(), expected);
-    }
+    let mut world = ring_of(NEWEST, config, &NINE[..3]);
+    world.agent("a2", "a", 100);
+    let join = world.join("a2").unwrap();
+    run(&mut world, 5_000, without_copies);
+    reports_problem(&mut world, "a2", Severity::Warning);
+    let drain = world.drain("a2").unwrap();
+    run(&mut world, 5_000, without_copies);
+    assert_eq!(phase(&world, join), ChangePhase::Aborted);
+    assert!(phase(&world, drain).ended());
 }

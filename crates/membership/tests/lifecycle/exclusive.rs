@@ -501,17 +501,25 @@ fn a_new_node_takes_over_when_every_member_with_weight_died_during_a_move() {
 
 #[test]
 fn at_level_3_a_transition_that_has_switched_slots_cannot_restart() {
-    let mut ring = Ring::at_level(FeatureLevel(3));
+    let mut ring = Ring::new();
     ring.half_done(join());
     ring.falls_silent("d");
-    let transition = ring.get().last_transition;
-    assert!(is_unsupported(
-        ring.propose(RingCommand::Requeue { transition })
-    ));
-    assert!(is_unsupported(ring.propose(RingCommand::Replan {
-        transition,
-        without: id("d")
-    })));
+    let (transition, without) = (ring.get().last_transition, id("d"));
+    let mut replayed = ring.state.clone();
+    replayed.feature_level = FeatureLevel(3);
+    for command in [
+        RingCommand::Requeue { transition },
+        RingCommand::Replan {
+            transition,
+            without,
+        },
+    ] {
+        let request = annulus_membership::Request {
+            request_id: None,
+            command: ring.on_ring(command),
+        };
+        assert!(is_unsupported(replayed.check(&request)));
+    }
 }
 
 #[test]

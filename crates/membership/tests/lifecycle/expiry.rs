@@ -71,13 +71,6 @@ fn a_new_leader_or_a_brief_return_restarts_the_hour() {
 }
 
 #[test]
-fn no_node_expires_at_feature_level_1() {
-    let mut world = cluster(1);
-    world.falls_silent(&id("x"));
-    assert!(forgotten_after(&mut world, FORGET_AFTER_MS).is_empty());
-}
-
-#[test]
 fn a_node_that_a_stored_plan_names_does_not_expire() {
     let mut world = cluster(NEWEST);
     let replace = Change::Replace {

@@ -443,12 +443,42 @@ fn cache(level: u32, service: Option<&str>) -> World {
     world
 }
 
+/// An old log can recover a ring from the nodes' newer settings, after the restore of an older backup.
+#[test]
+fn a_recovery_keeps_only_the_balancer_settings_that_its_level_has() {
+    use annulus_membership::balance::{Measure, Mode};
+
+    let mut world = cache(FeatureLevel::NEWEST.0, None);
+    let by = Some(Measure::Keys);
+    let turn_on = RingCommand::SetBalance {
+        mode: Mode::On,
+        every_ms: None,
+        by,
+    };
+    world.ring_command(turn_on).unwrap();
+    for (level, expected) in [
+        (2, (Mode::Off, None)),
+        (3, (Mode::On, None)),
+        (4, (Mode::On, None)),
+        (5, (Mode::On, by)),
+    ] {
+        let mut state = world.state.clone().restored(NOW_MS);
+        state.feature_level = FeatureLevel(level);
+        let assessment =
+            assess(&state, &name(), &[report(&world, "a")], Some(&view(&world))).unwrap();
+        for command in assessment.adopt(&[id("b")], NOW_MS).unwrap() {
+            apply(&mut state, command).unwrap();
+        }
+        let settings = &state.rings[&name()].balance.settings;
+        assert_eq!((settings.mode, settings.by), expected, "level {level}");
+    }
+}
+
 #[test]
 fn a_recovery_keeps_redis_entries_only_at_rest_and_if_all_members_hold_its_layout() {
     type Edit = fn(&mut Vec<NodeState>);
-    let cases: [(u32, bool, Edit, &str); 6] = [
+    let cases: [(u32, bool, Edit, &str); 5] = [
         (5, false, |_| (), "keep their entries"),
-        (4, false, |_| (), "below feature level 5"),
         (5, true, |_| (), "is running"),
         (5, false, |nodes| nodes.truncate(1), "b is absent"),
         (
@@ -481,21 +511,6 @@ fn a_recovery_keeps_redis_entries_only_at_rest_and_if_all_members_hold_its_layou
         }
         let kept = state.rings[&name()].kept_generation;
         assert_eq!(kept.is_zero(), entries != Entries::Kept, "{expected}");
-    }
-}
-
-#[test]
-fn the_stored_reason_for_a_recoverys_pause_names_a_store_only_at_level_5() {
-    for level in 4..=6 {
-        let world = cache(level, Some("redis:6379"));
-        let mut state = world.state.clone().restored(NOW_MS);
-        let assessment =
-            assess(&state, &name(), &[report(&world, "a")], Some(&view(&world))).unwrap();
-        for command in assessment.adopt(&[id("b")], NOW_MS).unwrap() {
-            apply(&mut state, command).unwrap();
-        }
-        let reason = &state.rings[&name()].paused.as_ref().unwrap().reason;
-        assert_eq!(reason.contains("Redis"), level == 5, "{reason}");
     }
 }
 

@@ -399,21 +399,16 @@ fn a_dead_member_can_be_removed_during_a_refill() {
 }
 
 #[test]
-fn refills_need_feature_level_5_and_below_8_a_warm_up() {
-    for (level, warm_up) in [
-        (FeatureLevel(4), BY_TIME),
-        (FeatureLevel(7), WarmUp::default()),
-    ] {
-        let mut world = cache_with(level, 2, warm_up);
-        assert!(!may_restart(&world, "a"));
-        let mut report = world.node_report(&id("a"));
-        report.loss = Some(Loss {
-            id: 1,
-            slots: Spans::of([Slot(0)]),
-        });
-        world.reports.take(&id("a"), report, world.now_ms);
-        assert_eq!(world.leader_acts(), None);
-    }
+fn refills_need_a_warm_up_at_level_7() {
+    let mut world = cache_with(FeatureLevel(7), 2, WarmUp::default());
+    assert!(!may_restart(&world, "a"));
+    let mut report = world.node_report(&id("a"));
+    report.loss = Some(Loss {
+        id: 1,
+        slots: Spans::of([Slot(0)]),
+    });
+    world.reports.take(&id("a"), report, world.now_ms);
+    assert_eq!(world.leader_acts(), None);
 }
 
 #[test]

@@ -277,20 +277,6 @@ fn a_restart_neither_shortens_nor_ends_an_operators_maintenance() {
 }
 
 #[test]
-fn below_feature_level_3_a_node_hands_over_without_a_maintenance() {
-    let mut world = ring_of(FeatureLevel(2), World::config(5, 3), &SIX);
-    stop(&mut world, &["a1"]);
-    assert!(!world.owns(&id("a1")) && !in_maintenance(&world, "a1"));
-    idle(&mut world, 15_000);
-    start(&mut world, "a1");
-    idle(&mut world, 1_000);
-    assert!(
-        directive_of(&mut world, "a1").ready,
-        "there is no hold-down"
-    );
-}
-
-#[test]
 fn a_stopped_cache_node_is_marked_down_so_that_writers_skip_it() {
     let config = World::cache(5, 2, WarmUp::default());
     let mut world = ring_of(FeatureLevel::NEWEST, config, &SIX);
@@ -354,16 +340,16 @@ fn a_cache_replica_in_maintenance_is_marked_down_once_it_is_killed_or_its_store_
 }
 
 #[test]
-fn an_exit_does_not_mark_down_the_last_live_replica_or_any_below_level_5() {
-    for (level, rf, loses_peer) in [(5, 1, false), (5, 2, true), (4, 2, false)] {
-        let mut world = maintained_cache(FeatureLevel(level), rf);
+fn an_exit_does_not_mark_down_the_last_live_replica() {
+    for (rf, loses_peer) in [(1, false), (2, true)] {
+        let mut world = maintained_cache(FeatureLevel::NEWEST, rf);
         if loses_peer {
             world.falls_silent(&id("b1"));
             world.falls_silent(&id("c1"));
         }
         stop(&mut world, &["a1"]);
         idle(&mut world, 1_000);
-        assert!(is_up(&world, "a1"), "level {level}, rf {rf}");
+        assert!(is_up(&world, "a1"), "rf {rf}");
     }
 }
 

@@ -176,17 +176,12 @@ fn a_salvaged_change_ends_when_the_dead_nodes_are_removed() {
 }
 
 #[test]
-fn everything_rolls_back_if_the_sources_are_intact_or_below_feature_level_4() {
-    for level in 3..=NEWEST {
-        let mut world = soaking(level, Strategy::Slots, "drain d");
-        if level == 3 {
-            empty(&mut world, &id("d"));
-        }
-        world.falls_silent(&id("a"));
-        world.run_until("the end", |world| world.step() != Some(Step::Switched));
-        assert_eq!(world.step(), Some(Step::FlippingBack));
-        assert_eq!(world.ring_state().down_epochs.is_empty(), level == 3);
-    }
+fn everything_rolls_back_if_the_sources_are_intact() {
+    let mut world = soaking(NEWEST, Strategy::Slots, "drain d");
+    world.falls_silent(&id("a"));
+    world.run_until("the end", |world| world.step() != Some(Step::Switched));
+    assert_eq!(world.step(), Some(Step::FlippingBack));
+    assert!(!world.ring_state().down_epochs.is_empty());
 }
 
 #[test]

@@ -136,8 +136,17 @@ impl<S: Suite> World<S> {
         self.apply(None, Command::Tick { elapsed_ms })
     }
 
+    /// What a leader does first. Earlier entries stand for the log of an old release.
+    pub fn raise_to_floor(&mut self) {
+        let level = FeatureLevel::FLOOR;
+        if self.state.cluster_id.is_some() && self.state.feature_level < level {
+            self.apply(None, Command::RaiseLevel { level });
+        }
+    }
+
     /// The command that the leader would propose now.
     pub fn next_step(&mut self) -> Option<RingCommand> {
+        self.raise_to_floor();
         next_step(&self.state, &self.ring, &mut self.reports, self.now_ms)
     }
 

@@ -222,7 +222,7 @@ fn extend(state: &State, ring: &RingState, mut decision: Decision) -> Decision {
         match event {
             Event::Founded { members, .. } => {
                 added.push(ExternalEvent::Bootstrapped.into());
-                if state.rules().warns_of_few_slots && ring.config.strategy.is_slots() {
+                if ring.config.strategy.is_slots() {
                     let nodes = members
                         .iter()
                         .filter(|member| member.weight.get() > 0)

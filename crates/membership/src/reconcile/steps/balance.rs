@@ -9,7 +9,7 @@ use super::{batch, cache_round, repair};
 use crate::{
     health::Purpose,
     model::{
-        RingCommand, RingState, State,
+        RingCommand, RingState,
         balance::{Moves, Transfer},
     },
     reconcile::loads::{Activity, Wait},
@@ -27,7 +27,6 @@ const MAX_FAILED_BATCHES: u32 = 3;
 /// Plans once after each measured round, and then starts the handovers that the plan needs. The caller has
 /// found no other work.
 pub(super) fn next_step(
-    state: &State,
     ring: &RingState,
     reports: &mut Reports,
     now_ms: u64,
@@ -50,7 +49,7 @@ pub(super) fn next_step(
         return None;
     }
     let batches = batch::round(ring, reports, handovers, now_ms);
-    repair::balance(state, ring, reports, batches)
+    repair::balance(ring, reports, batches)
 }
 
 fn start_round(ring: &RingState, reports: &mut Reports) -> Option<RingCommand> {

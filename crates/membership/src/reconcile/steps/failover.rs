@@ -14,7 +14,7 @@ use crate::{
     },
     model::{
         HandOver, HandoverBatch, MAX_FAILOVER, MAX_HANDOVER_SLOTS, NodeEvidence, RingCommand,
-        RingState, State,
+        RingState,
     },
     reports::{Reports, batches::parties, gaps::RingGaps},
 };
@@ -33,16 +33,9 @@ pub(crate) struct Takeovers {
 }
 
 /// The batches for every pair of a failed owner and a successor that can take over.
-pub(super) fn next_step(
-    state: &State,
-    ring: &RingState,
-    reports: &Reports,
-    now_ms: u64,
-) -> Vec<HandOver> {
+pub(super) fn next_step(ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<HandOver> {
     // A cache has nothing to fence or to read, so it fails over by a plain handover.
     let fences = ring.capabilities().fences_failovers;
-    // At feature level 1, such a handover is rejected during a pause, and for most moving slots.
-    let restricted = !fences && !state.rules().concurrent_batches;
     let fleet = Fleet::of(ring, reports, now_ms);
     let mut pairs: Vec<_> = takeovers(ring, reports, &fleet)
         .by_pair
@@ -53,7 +46,7 @@ pub(super) fn next_step(
         (owner, Reverse((slots.len(), *successor)))
     });
     let mut steps = Vec::new();
-    for ((owner, handle), mut slots) in pairs {
+    for ((owner, handle), slots) in pairs {
         let (Some(owner), Some(successor)) = (ring.by_handle(owner), ring.by_handle(handle)) else {
             continue;
         };
@@ -62,15 +55,6 @@ pub(super) fn next_step(
             .is_deferred(&owner.node_id, &successor.node_id)
         {
             continue;
-        }
-        if restricted {
-            slots.retain(|slot| {
-                let sets = ring.sets(*slot);
-                ring.paused.is_none()
-                    && sets
-                        .step
-                        .is_none_or(|step| step == Step::Prepared && sets.new[0] == handle)
-            });
         }
         // A node seals a whole batch or none of it, so slots in which it is untrusted get separate
         // batches. After a timeout any replica may be at fault, so each replica set gets its own batch.
@@ -173,10 +157,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
         let Some(owner) = list.first().and_then(|owner| fleet.get(*owner)) else {
             continue;
         };
-        if sets.step == Some(Step::Switched)
-            && reports.promotes_incoming
-            && !ring.capabilities().seals_handovers
-        {
+        if sets.step == Some(Step::Switched) && !ring.capabilities().seals_handovers {
             if let Some(next) = incoming_successor(fleet, &gaps, slot, sets) {
                 found.by_promotion.entry(next).or_default().push(slot);
                 continue;

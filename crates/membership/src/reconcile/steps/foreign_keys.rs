@@ -3,20 +3,19 @@
 use std::ops::ControlFlow;
 
 use crate::{
-    model::{ChangeId, ChangeRecord, DOWN_MS, RingCommand, RingState, State},
+    model::{ChangeId, ChangeRecord, DOWN_MS, RingCommand, RingState},
     reports::Reports,
 };
 
 /// Breaks with the refusal of a change in `starting` that would delete keys without the operator's consent,
 /// or with nothing while a new leader waits for a count.
 pub(super) fn check(
-    state: &State,
     ring: &RingState,
     reports: &Reports,
     starting: &[ChangeId],
     now_ms: u64,
 ) -> ControlFlow<Option<RingCommand>> {
-    if !ring.capabilities().checks_foreign_keys || !state.rules().rechecks_foreign_keys {
+    if !ring.capabilities().checks_foreign_keys {
         return ControlFlow::Continue(());
     }
     let is_new_leader = reports

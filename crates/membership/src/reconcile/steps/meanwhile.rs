@@ -46,7 +46,7 @@ pub(super) fn rebalance(
     if is_even || (ready.is_empty() && !lacking.is_empty()) {
         reports.note_tidied(ring, Tidied::Meanwhile);
     }
-    start_batches(state, ring, ready)
+    start_batches(ring, ready)
 }
 
 /// Keeps only the handovers to members that were found owning nothing. The others would undo the load

@@ -115,7 +115,7 @@ fn ordered_work(
         let idle = ring.batches.is_empty();
         let waiting = start::waiting(ring);
         if let ControlFlow::Break(refusal) =
-            foreign_keys::check(state, ring, reports, &waiting.accepted, now_ms)
+            foreign_keys::check(ring, reports, &waiting.accepted, now_ms)
         {
             return refusal.map(Next::Propose);
         }
@@ -141,10 +141,10 @@ fn ordered_work(
             // Skip rebalancing during a repartition, because each new owner's slots would need verifying
             // again.
             Some(_) => None,
-            None => tidy::tidy(state, ring, reports, now_ms),
+            None => tidy::tidy(ring, reports, now_ms),
         })
         .or_else(|| expire::next_step(state, ring, reports, now_ms))
-        .or_else(|| balance::next_step(state, ring, reports, now_ms))
+        .or_else(|| balance::next_step(ring, reports, now_ms))
         .map(Next::Propose)
 }
 
@@ -171,8 +171,8 @@ fn priority_work(
         true => exclusive::finish(state, ring, reports, now_ms),
         false => finish::next_step(state, ring, reports, now_ms),
     };
-    let ends = batched(state, ends);
-    if ends.is_some() || !(ring.batches.is_empty() || state.rules().concurrent_batches) {
+    let ends = batched(ends);
+    if ends.is_some() {
         return ControlFlow::Break(ends);
     }
     // A pause must not leave slots without an owner either, or a transition unable to end.
@@ -182,8 +182,8 @@ fn priority_work(
         .or_else(|| cache_round::stop(state, ring, reports, now_ms))
         .or_else(|| exclusive::renew_terms(state, ring, reports))
         .or_else(|| {
-            let failovers = failover::next_step(state, ring, reports, now_ms);
-            start_batches(state, ring, failovers)
+            let failovers = failover::next_step(ring, reports, now_ms);
+            start_batches(ring, failovers)
         })
         .or_else(|| failover::promote(ring, reports, now_ms))
         .or_else(|| replan(ring, reports, now_ms))
@@ -197,7 +197,7 @@ fn priority_work(
         .or_else(|| restart::finish_rebuild(ring, reports))
         .or_else(|| restart::maintenance(state, ring, reports))
         .or_else(|| cache_round::record_drops(ring, reports))
-        .or_else(|| warm_up::record_late(state, ring, reports))
+        .or_else(|| warm_up::record_late(ring, reports))
     {
         return ControlFlow::Break(Some(command));
     }
@@ -228,11 +228,8 @@ fn priority_work(
     ControlFlow::Continue(())
 }
 
-/// One entry for as many of `steps` as the feature level and the size of an entry allow.
-fn batched(state: &State, steps: Vec<HandOver>) -> Option<RingCommand> {
-    if !state.rules().concurrent_batches {
-        return steps.into_iter().next().map(RingCommand::HandOver);
-    }
+/// One entry for as many of `steps` as the size of an entry allows.
+fn batched(steps: Vec<HandOver>) -> Option<RingCommand> {
     let mut bytes = 0;
     let fits = |step: &HandOver| {
         // Upper bounds of the JSON, with the longest node IDs.
@@ -249,9 +246,9 @@ fn batched(state: &State, steps: Vec<HandOver>) -> Option<RingCommand> {
     (!steps.is_empty()).then_some(RingCommand::HandOvers(steps))
 }
 
-fn start_batches(state: &State, ring: &RingState, mut steps: Vec<HandOver>) -> Option<RingCommand> {
+fn start_batches(ring: &RingState, mut steps: Vec<HandOver>) -> Option<RingCommand> {
     steps.truncate(MAX_BATCHES.saturating_sub(ring.batches.len()));
-    batched(state, steps)
+    batched(steps)
 }
 
 /// The command that commits changed availability, for all members that changed in the same direction.
@@ -447,11 +444,11 @@ fn next_transition_step(
     if leaving_owners(ring, transition) > 0 {
         if ring.capabilities().switches_by_batch {
             let batches = exclusive::start(ring, transition, reports, now_ms);
-            return start_batches(state, ring, batches);
+            return start_batches(ring, batches);
         }
         let handovers = leaving::from_outgoing_owners(ring, transition, reports);
         let round = batch::round(ring, reports, handovers, now_ms);
-        return start_batches(state, ring, round);
+        return start_batches(ring, round);
     }
     if !ring.batches.is_empty() || soak_left_ms(ring, transition, state.ring_time_ms) > 0 {
         return None;
@@ -470,7 +467,7 @@ fn next_transition_step(
         from_step: transition.step,
         evidence,
     };
-    Some(warm_up::record_cold(state, ring, transition, reports).unwrap_or(advance))
+    Some(warm_up::record_cold(ring, transition, reports).unwrap_or(advance))
 }
 
 /// The joiners that a peer must reach before the transition advances, each with a message.

@@ -31,13 +31,13 @@ pub(super) fn urgent(state: &State, ring: &RingState, reports: &Reports) -> Opti
     // Without refills, an emptied owner would overwrite its replicas.
     if state.rules().refills_without_warm_up
         && ring.has_refillable_replicas()
-        && !state.wants_losses(ring)
+        && !ring.wants_losses()
         && reports_losses()
     {
         return Some(RingCommand::Refill(RefillCommand::EnableWithoutWarmUp));
     }
     if !ring.refills.is_supported && ring.running_refill().is_none() {
-        let enables = state.wants_losses(ring) && reports_losses();
+        let enables = ring.wants_losses() && reports_losses();
         return enables.then_some(RingCommand::Refill(RefillCommand::Enable));
     }
     let losses = new_losses(ring, reports);

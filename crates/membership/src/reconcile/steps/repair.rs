@@ -134,15 +134,13 @@ pub(super) fn split(
 
 /// Starts handovers that only improve the balance, or else their refill. That waits for all other work.
 pub(super) fn balance(
-    state: &State,
     ring: &RingState,
     reports: &Reports,
     batches: Vec<HandOver>,
 ) -> Option<RingCommand> {
     let (ready, waiting) = split(ring, reports, batches);
     let is_idle = ring.transition.is_none() && ring.batches.is_empty();
-    start_batches(state, ring, ready)
-        .or_else(|| refill::start_for(ring, waiting).filter(|_| is_idle))
+    start_batches(ring, ready).or_else(|| refill::start_for(ring, waiting).filter(|_| is_idle))
 }
 
 /// Starts the handovers of owners that are about to stop, or else their refill.
@@ -155,7 +153,7 @@ pub(super) fn leave(
 ) -> Option<RingCommand> {
     let (ready, waiting) = split(ring, reports, batches.clone());
     if waiting.is_empty() || !ready.is_empty() || !ring.batches.is_empty() {
-        return start_batches(state, ring, ready);
+        return start_batches(ring, ready);
     }
     // Each refill lets the owner give up slots, so it cannot delay a transition without end.
     if refill::may_interrupt(ring, true) {
@@ -171,7 +169,7 @@ pub(super) fn leave(
         }
         _ => {
             let is_held = |slot, next| gaps::holds_handover(ring, reports, slot, next);
-            start_batches(state, ring, without(ring, batches, is_held))
+            start_batches(ring, without(ring, batches, is_held))
         }
     }
 }

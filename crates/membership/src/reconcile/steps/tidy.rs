@@ -8,7 +8,7 @@ use super::{balance, batch, repair};
 use crate::{
     decide::{check_target, reordered},
     health::Purpose,
-    model::{HandOver, RingCommand, RingState, State},
+    model::{HandOver, RingCommand, RingState},
     reports::{
         Reports, Tidied,
         gaps::{RingGaps, bars_handover},
@@ -18,12 +18,7 @@ use crate::{
 
 /// Fills incomplete replica sets, and then rebalances owners. Both depend only on the layout and on which
 /// members are available, so the check is skipped until one of those changes.
-pub(super) fn tidy(
-    state: &State,
-    ring: &RingState,
-    reports: &mut Reports,
-    now_ms: u64,
-) -> Option<RingCommand> {
+pub(super) fn tidy(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Option<RingCommand> {
     if !ring.founded || reports.is_tidy(ring) || !batch::should_start_round(ring, reports, now_ms) {
         return None;
     }
@@ -31,7 +26,7 @@ pub(super) fn tidy(
         Some(start) => ring.batches.is_empty().then_some(start),
         None => {
             let batches = rebalance_owners(ring, reports, now_ms);
-            repair::balance(state, ring, reports, batches)
+            repair::balance(ring, reports, batches)
         }
     }
 }

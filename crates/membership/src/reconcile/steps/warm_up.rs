@@ -202,7 +202,7 @@ pub(super) fn abort_unreadable(
     now_ms: u64,
 ) -> Option<RingCommand> {
     let transition = ring.transition.as_ref()?;
-    if !reports.recovers_cache || !state.rules().counts_drops || transition.step > Step::Switched {
+    if !reports.recovers_cache || transition.step > Step::Switched {
         return None;
     }
     let change = *cache::aborted_if_unreadable(ring, transition).first()?;
@@ -230,29 +230,22 @@ pub(super) fn abort_unreadable(
 /// The command that must precede the switch, or the end of the soak or of a rollback, if entries are missing.
 /// O(moving slots x rf).
 pub(super) fn record_cold(
-    state: &State,
     ring: &RingState,
     transition: &TransitionState,
     reports: &Reports,
 ) -> Option<RingCommand> {
     match transition.step {
         _ if !applies(ring, reports) => None,
-        Step::Joint => count(state, ring, transition, reports),
-        Step::Switched if state.rules().counts_drops => recount(ring, transition.id, reports),
-        Step::FlippingBack if state.rules().counts_drops => {
-            count_rollback(ring, transition, reports)
-        }
+        Step::Joint => count(ring, transition, reports),
+        Step::Switched => recount(ring, transition.id, reports),
+        Step::FlippingBack => count_rollback(ring, transition, reports),
         _ => None,
     }
 }
 
 /// Records the drops that nodes report after their transition has ended, and those of a rollback.
-pub(super) fn record_late(
-    state: &State,
-    ring: &RingState,
-    reports: &Reports,
-) -> Option<RingCommand> {
-    if !applies(ring, reports) || !state.rules().counts_drops {
+pub(super) fn record_late(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
+    if !applies(ring, reports) {
         return None;
     }
     let reported: BTreeSet<_> = losses(ring, reports)
@@ -346,12 +339,7 @@ fn estimate_keys(
 }
 
 /// Counts what is missing at the switch.
-fn count(
-    state: &State,
-    ring: &RingState,
-    transition: &TransitionState,
-    reports: &Reports,
-) -> Option<RingCommand> {
+fn count(ring: &RingState, transition: &TransitionState, reports: &Reports) -> Option<RingCommand> {
     let mut running = ring
         .changes
         .values()
@@ -390,9 +378,6 @@ fn count(
     let losses = losses(ring, reports).filter(|loss| loss.session == session && !loss.purged);
     (cold.skipped_entries, cold.dropped) =
         sum(losses.map(|loss| (loss.skipped_entries, loss.dropped)));
-    if !state.rules().counts_drops {
-        cold = cold.without_details();
-    }
     (!cold.is_empty()).then_some(RingCommand::RecordCold {
         transition: transition.id,
         cold,

@@ -88,16 +88,6 @@ fn a_restarted_service_gets_higher_terms_once_in_its_own_slots() {
 }
 
 #[test]
-fn terms_are_not_renewed_below_feature_level_4() {
-    let mut ring = Ring::at_level(FeatureLevel(3));
-    let before = ring.get().clone();
-    ring.restarts("a", "second", false);
-    assert_eq!(ring.get().reigns, before.reigns);
-    let told = directive(&ring.state, &before, &mut ring.reports, &id("a"));
-    assert_eq!(told.service_instance, None);
-}
-
-#[test]
 fn a_restart_ends_the_batches_that_the_earlier_process_took_part_in() {
     for is_source in [true, false] {
         let mut ring = Ring::new();

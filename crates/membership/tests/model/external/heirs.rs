@@ -93,7 +93,7 @@ fn a_move_returns_to_its_first_heir_if_the_incoming_member_fails_too() {
 #[test]
 fn a_change_that_needs_the_failing_follower_names_it_and_a_way_out() {
     let heir = id("n1");
-    for (level, rf, pins) in [(7, 2, false), (7, 3, true), (6, 3, false)] {
+    for (level, rf, pins) in [(7, 2, false), (7, 3, true)] {
         let mut world = ring(FeatureLevel(level), Strategy::Slots, rf, 6);
         let follows = |slot: &u32| world.replicas(*slot)[1..].contains(&heir);
         let slot = world.slots().find(follows).unwrap();

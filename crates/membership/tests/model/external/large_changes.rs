@@ -88,19 +88,6 @@ fn the_total_of_switches_is_known_from_the_start() {
 }
 
 #[test]
-fn level_6_publishes_only_the_waiting_slots() {
-    let mut world = doubling(FeatureLevel(6));
-    let first = world.snapshot().transition.unwrap().target.len();
-    for _ in 0..6 {
-        switch(&mut world);
-    }
-    let published = world.snapshot().transition.unwrap().target.len();
-    let waiting = world.ring().transition.as_ref().unwrap().target.len();
-    assert!(MAX_EXACT_TARGET < waiting && waiting < first);
-    assert_eq!(published, waiting);
-}
-
-#[test]
 fn an_abort_publishes_no_finished_slot_in_the_next_target() {
     let mut world = doubling(FeatureLevel::NEWEST);
     while world.ring().external.finished.is_empty() {
