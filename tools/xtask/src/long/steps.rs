@@ -65,21 +65,16 @@ pub fn of(area: Area, percent: u64, directory: &Path) -> Result<Vec<Step>> {
             .chain([model(), script("fuzz", 15)])
             .collect(),
         Area::Soak => rust(percent)?,
-        Area::Compatibility => {
-            let releases = check("releases").read()?;
-            let upgrades = releases.lines().map(|commit| format!("upgrade {commit}"));
-            let others = [
-                "old_clients",
-                "redis_upgrade",
-                "redis_replicas_upgrade",
-                "postgres_upgrade",
-                "go_api",
-                "rust_api",
-            ];
-            (upgrades.chain(others.map(str::to_owned)))
-                .map(|line| script(&line, 15))
-                .collect()
-        }
+        Area::Compatibility => [
+            "upgrade",
+            "old_clients",
+            "redis_upgrade",
+            "postgres_upgrade",
+            "go_api",
+            "rust_api",
+        ]
+        .map(|line| script(line, 15))
+        .into(),
         Area::Packages => vec![
             script("dependencies", 3),
             script("rustdoc", 10),
