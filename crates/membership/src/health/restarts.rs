@@ -87,7 +87,7 @@ impl Reports {
     /// How long a maintenance a stopping member gets, if any. With no peer to stand in for it, a maintenance would
     /// only hide its absence, unless its store goes on serving and a removal would empty it. O(slots x rf).
     pub(crate) fn maintenance_ms(&self, ring: &RingState, member: &Member) -> Option<u64> {
-        let report = current(ring, self, &member.node_id).filter(|_| self.plans_restarts)?;
+        let report = current(ring, self, &member.node_id)?;
         let away_ms = report.stopping_ms?;
         if shares_slots(ring, member) {
             return Some(away_ms);

@@ -115,14 +115,13 @@ pub fn directive(
         dead: ring.dead_handles(),
         ready: reports.node(node).is_some_and(|report| report.ready),
         may_exit: reports.node(node).is_some_and(|report| report.may_exit),
-        service_instance: (ring.capabilities().has_leases && state.rules().hands_over_at_exit)
-            .then(|| {
-                ring.sidecars
-                    .instances
-                    .get(node)
-                    .cloned()
-                    .unwrap_or_default()
-            }),
+        service_instance: ring.capabilities().has_leases.then(|| {
+            ring.sidecars
+                .instances
+                .get(node)
+                .cloned()
+                .unwrap_or_default()
+        }),
         everyone_adopted: reports.everyone_adopted,
         batches: batches.collect(),
         last_batch: ring.last_batch,

@@ -36,9 +36,6 @@ pub(crate) fn exit(ring: &RingState, reports: &Reports, slot: Slot) -> Exit {
         .filter(|handle| is_staying(ring, reports, *handle))
         .filter(|handle| !bars_handover(ring, reports, slot, *handle))
         .collect();
-    if sets.step.is_some() && !reports.plans_restarts {
-        return Exit::None;
-    }
     // An outgoing replica is the last resort, because it must hand the slot back.
     let (kept, outgoing): (Vec<_>, Vec<_>) = staying
         .into_iter()
@@ -71,9 +68,6 @@ pub(crate) fn from_outgoing_owners(
     reports: &Reports,
 ) -> Vec<(Slot, Handle)> {
     let required = required_handovers(ring, transition);
-    if !reports.plans_restarts {
-        return required.collect();
-    }
     let has_room = |handle: &Handle| {
         ring.by_handle(*handle)
             .is_some_and(|member| !reports.health(ring, member).has(Fault::DiskFull))

@@ -77,9 +77,6 @@ impl Reports {
         self.excuse(ring, now_ms);
         self.find_announced_stops(ring);
         self.schedule_probes(ring, now_ms);
-        self.by_slot = state.rules().fails_over_by_slot;
-        self.plans_restarts = state.rules().plans_restarts;
-        self.fails_over_to_outgoing = state.rules().fails_over_to_outgoing;
         self.recovers_cache = crate::rules::cache::recovers_by_itself(state, ring);
         self.warm_up.see(ring, now_ms);
         self.aborts_for_drops = state.rules().aborts_for_drops;

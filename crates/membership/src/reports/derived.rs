@@ -52,10 +52,7 @@ struct Circumstances {
 
 impl Circumstances {
     fn of(state: &State, ring: &RingState) -> Self {
-        let detour_epoch = match state.rules().keeps_finished_slots {
-            true => ring.external.detour_epoch,
-            false => ring.epoch,
-        };
+        let detour_epoch = ring.external.detour_epoch;
         let running = ring.transition.as_ref();
         Self {
             level: state.feature_level,

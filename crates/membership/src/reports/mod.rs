@@ -112,12 +112,6 @@ pub struct Reports {
     pub(crate) probes: Probes,
     pub(crate) pings: pings::Pings,
     pub(crate) problems: problems::Problems,
-    /// Whether the feature level lets single slots of a running owner fail over.
-    pub(crate) by_slot: bool,
-    /// Whether the feature level lets members take their own maintenance and hand over moving slots.
-    pub(crate) plans_restarts: bool,
-    /// Whether the feature level lets an outgoing replica take over before the joint step.
-    pub(crate) fails_over_to_outgoing: bool,
     /// Whether the ring is a plain cache whose lost servers the leader works around.
     pub(crate) recovers_cache: bool,
     /// Whether the feature level keeps slots from a replica that has dropped writes.

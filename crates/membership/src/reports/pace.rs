@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use annulus_ring::{NodeId, Slot, TransitionId};
 
 use crate::{
-    model::{HandoverBatch, MAX_HANDOVER_SLOTS, MAX_SEALED, RingState},
+    model::{HandoverBatch, MAX_SEALED, RingState},
     reports::{
         batches::{BATCH_RETRY_DELAY_MS, SEAL_BUDGET_MS},
         retries::{FIRST_HOLD_MS, Retries, next_hold_ms},
@@ -14,6 +14,8 @@ use crate::{
 
 /// The slots of an owner's first batch.
 const FIRST_SLOTS: usize = 4;
+/// By what factor a batch may exceed the previous one.
+const MAX_GROWTH: usize = 8;
 /// How long a catch-up should take beyond the quickest one, in ms.
 const CATCH_UP_MS: u64 = 50;
 /// After a stopping member has drained for this long, its catch-ups may take longer and longer, in ms. A longer
@@ -99,26 +101,16 @@ impl Pace {
             .unwrap_or(0)
     }
 
-    /// Scales the next batch by how long this one's catch-up took. `is_large` is whether the feature level
-    /// allows more than [`MAX_HANDOVER_SLOTS`], and `stopping_ms` how long the owner has been stopping.
-    pub(crate) fn succeeded(
-        &mut self,
-        batch: &HandoverBatch,
-        took_ms: u64,
-        is_large: bool,
-        stopping_ms: u64,
-    ) {
-        let (growth, most) = match is_large {
-            true => (8, MAX_SEALED),
-            false => (2, MAX_HANDOVER_SLOTS),
-        };
+    /// Scales the next batch by how long this one's catch-up took. `stopping_ms` is how long
+    /// the owner has been stopping.
+    pub(crate) fn succeeded(&mut self, batch: &HandoverBatch, took_ms: u64, stopping_ms: u64) {
         let slots = batch.slots.len();
         let overhead_ms = self.of(&batch.owner).overhead_ms.min(took_ms);
         let hurry_ms = (stopping_ms.saturating_sub(HURRY_AFTER_MS) / 8).min(MAX_HURRY_MS);
         let goal_ms = overhead_ms + CATCH_UP_MS + hurry_ms;
         let fitting = (slots as u64 * goal_ms).div_ceil(took_ms.max(1)) as usize;
         let next = if took_ms <= goal_ms {
-            fitting.min(growth * slots)
+            fitting.min(MAX_GROWTH * slots)
         } else if took_ms <= 2 * goal_ms {
             // A busy machine varies this much at any size.
             slots
@@ -133,7 +125,7 @@ impl Pace {
             next
         };
         let limits = Limits {
-            slots: next.clamp(1, most),
+            slots: next.clamp(1, MAX_SEALED),
             overhead_ms,
             hold_ms: self.of(&batch.owner).hold_ms,
             budget_ms: took_ms
@@ -208,7 +200,7 @@ mod tests {
             let mut pace = Pace::default();
             for _ in 0..20 {
                 let batch = next_batch(&pace);
-                pace.succeeded(&batch, batch.slots.len() as u64, true, stopping_ms);
+                pace.succeeded(&batch, batch.slots.len() as u64, stopping_ms);
             }
             next_batch(&pace).slots.len()
         });
@@ -217,16 +209,13 @@ mod tests {
 
     #[test]
     fn batches_shrink_as_slots_grow_but_not_as_latency_does() {
-        for (is_large, latency_ms, slot_us, expected) in [
-            (false, 0, 100, 64),
-            (false, 150, 100, 64),
-            (false, 0, 1_000, 54),
-            (false, 0, 10_000, 9),
-            (false, 0, 1_000_000, 1),
-            (true, 0, 10, 1_024),
-            (true, 0, 100, 512),
-            (true, 0, 1_000, 54),
-            (true, 0, 1_000_000, 1),
+        for (latency_ms, slot_us, expected) in [
+            (0, 10, 1_024),
+            (0, 100, 512),
+            (150, 10, 1_024),
+            (0, 1_000, 54),
+            (0, 10_000, 9),
+            (0, 1_000_000, 1),
         ] {
             let mut pace = Pace::default();
             for _ in 0..20 {
@@ -234,7 +223,6 @@ mod tests {
                 pace.succeeded(
                     &batch,
                     latency_ms + batch.slots.len() as u64 * slot_us / 1_000,
-                    is_large,
                     0,
                 );
             }
@@ -253,7 +241,7 @@ mod tests {
             let mut batch = next_batch(&pace);
             pace.unreleased(&batch, &batch.slots[..busy], grace_ms, 1_000, 0);
             batch.slots = vec![Slot(9)];
-            pace.succeeded(&batch, 1, true, 0);
+            pace.succeeded(&batch, 1, 0);
             assert_eq!(pace.hold_ms(&batch), expected_ms);
         }
     }

@@ -27,14 +27,6 @@ pub enum Feature {
     Audit,
     /// The log records that a ring is in recovery.
     LoggedRecovery,
-    /// Changing a durable ring's hash or seed.
-    Repartitions,
-    /// Nodes publish the addresses of their services.
-    ServiceAddresses,
-    /// Forgetting nodes that have left.
-    Forgetting,
-    /// Changing the soak, the grace period and the failure-detection times.
-    TimeSettings,
     /// The layouts `tokens`, `rendezvous` and `jump`, and changing the layout.
     Layouts,
     /// Exclusive rings.
@@ -45,20 +37,6 @@ pub enum Feature {
     Rebuilds,
     /// Nodes join and drain themselves, and changes record who asked for them.
     SelfService,
-    /// An exclusive ring's transitions move large batches without a pause between them.
-    RollingUpdates,
-    /// A cache removes a dead member within seconds.
-    QuickRemoval,
-    /// A replacement records the consent to delete the new node's keys.
-    ReplacementConsent,
-    /// A join records that it may keep foreign keys.
-    KeepingForeignKeys,
-    /// An unreadable key aborts a cache's change.
-    FormatChecks,
-    /// Nodes declare that they keep their entries across a restart.
-    KeepOnRestart,
-    /// Changing a warm-up.
-    WarmUpChanges,
     /// Choosing what the balancer evens out.
     BalanceMeasures,
     /// External rings.
@@ -74,24 +52,10 @@ impl Feature {
     #[must_use]
     pub const fn level(self) -> FeatureLevel {
         FeatureLevel(match self {
-            Self::Audit
-            | Self::LoggedRecovery
-            | Self::Repartitions
-            | Self::ServiceAddresses
-            | Self::Forgetting
-            | Self::TimeSettings
-            | Self::Layouts => 2,
+            Self::Audit | Self::LoggedRecovery | Self::Layouts => 2,
             Self::ExclusiveRings | Self::Balancing | Self::Rebuilds => 3,
-            Self::SelfService
-            | Self::RollingUpdates
-            | Self::QuickRemoval
-            | Self::ReplacementConsent => 4,
-            Self::KeepingForeignKeys
-            | Self::FormatChecks
-            | Self::KeepOnRestart
-            | Self::WarmUpChanges
-            | Self::BalanceMeasures
-            | Self::ExternalRings => 5,
+            Self::SelfService => 4,
+            Self::BalanceMeasures | Self::ExternalRings => 5,
             Self::ReplicatedStores => 6,
             Self::RequestDigests => 8,
         })
@@ -118,19 +82,16 @@ pub(crate) struct Rules {
     pub(crate) moves_single_replicas: bool,
     /// Whether an entry is recorded at its own time, even if an earlier entry had a later one.
     pub(crate) time_may_fall: bool,
-    /// Whether [`RingCommand::HandOvers`] may start the failover of an owner that is not marked down,
-    /// and whether the leader proposes [`RingCommand::Requeue`].
+    /// Whether [`RingCommand::HandOvers`] may start the failover of an owner that is not marked down.
     pub(crate) fails_over_by_slot: bool,
-    /// Whether [`RingCommand::HandOvers`] may start planned handovers of moving slots, and whether the
-    /// leader proposes [`RingCommand::Restart`].
+    /// Whether [`RingCommand::HandOvers`] may start planned handovers of moving slots.
     pub(crate) plans_restarts: bool,
     /// Whether a recovered ring keeps its load balancer's settings.
     pub(crate) balances_load: bool,
     /// Whether a plain cache ring's transition proceeds without a member that is declared dead, even if
     /// nobody has confirmed that it is stopped.
     pub(crate) skips_dead_cache_members: bool,
-    /// Whether [`RingCommand::Requeue`] stops an exclusive ring's transition that has switched slots, and
-    /// whether the leader proposes it for the sake of a queued change.
+    /// Whether [`RingCommand::Requeue`] stops an exclusive ring's transition that has switched slots.
     pub(crate) yields_to_later_changes: bool,
     /// Whether [`RingCommand::HandOvers`] may fail a slot over to an outgoing replica before the joint step.
     pub(crate) fails_over_to_outgoing: bool,

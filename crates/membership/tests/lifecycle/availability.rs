@@ -67,7 +67,7 @@ fn all_slots(world: &World) -> BTreeSet<annulus_ring::Slot> {
 
 #[test]
 fn failover_succeeds_even_if_the_surviving_replicas_are_still_catching_up() {
-    for level in [FeatureLevel::FIRST, FeatureLevel::NEWEST] {
+    for level in [FeatureLevel::FLOOR, FeatureLevel::NEWEST] {
         let mut world = ring_of(level, &["a", "b", "c"]);
         let lagging = |node: &str, report: &mut Report| report.behind = u32::from(node != "c");
         for node in ["a", "b"] {

@@ -29,7 +29,6 @@ fn a_soak_counts_only_finished_copies_and_offers_an_abort_for_the_rest() {
     for (level, warm_up, slow, copied) in [
         (FeatureLevel::NEWEST, brief, &[][..], 16..17),
         (FeatureLevel::NEWEST, brief, &["a"], 10..12),
-        (FeatureLevel(3), brief, &["a"], 10..12),
         (FeatureLevel::NEWEST, brief, &["a", "b", "c"], 0..1),
         (FeatureLevel::NEWEST, WarmUp::None, &["a", "b", "c"], 0..1),
     ] {

@@ -1,7 +1,7 @@
 //! Seeded random sequences of commands, late and duplicate reports, and leader changes. Every invariant
 //! is checked after every entry. The ring is then left alone and must become idle.
 
-use super::support::{NEWEST, World};
+use super::support::World;
 use annulus_membership::{Change, ChangePhase, PinKind, Report, RingCommand, Spans};
 use annulus_ring::{FeatureLevel, NodeId, Replication, Slot, Step, Weight, Zone};
 
@@ -236,8 +236,8 @@ fn promises_hold_under_shuffled_commands_and_reports() {
 
 #[test]
 #[ignore = "slow; also in long(soak)"]
-fn promises_hold_under_shuffled_commands_at_older_feature_levels() {
-    play(seeds(), |seed| FeatureLevel(1 + seed as u32 % (NEWEST - 1)));
+fn promises_hold_under_shuffled_commands_at_the_lowest_feature_level() {
+    play(seeds(), |_| FeatureLevel::FLOOR);
 }
 
 #[test]

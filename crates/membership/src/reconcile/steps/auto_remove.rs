@@ -40,17 +40,10 @@ pub(super) fn next_step(
 ) -> Option<RingCommand> {
     let member = overdue(state, ring, reports, now_ms)?;
     let change = removal(ring, reports, member, now_ms).ok()?;
-    let expected_layout_epoch = Some(ring.layout_epoch);
-    let command = match state.rules().hands_over_at_exit {
-        true => RingCommand::Requested {
-            by: Requester::Leader,
-            change,
-            expected_layout_epoch,
-        },
-        false => RingCommand::Change {
-            change,
-            expected_layout_epoch,
-        },
+    let command = RingCommand::Requested {
+        by: Requester::Leader,
+        change,
+        expected_layout_epoch: Some(ring.layout_epoch),
     };
     shortage(ring, reports, member).is_none().then_some(command)
 }

@@ -95,12 +95,7 @@ pub(super) fn finish(
             let caught_up = progress(ring, reports, &running.successor, running);
             let took_ms = caught_up.map_or(0, |progress| progress.took_ms);
             let stopping_ms = reports.exits.age_ms(&running.owner, now_ms);
-            reports.pace.succeeded(
-                running,
-                took_ms,
-                state.rules().hands_over_at_exit,
-                stopping_ms,
-            );
+            reports.pace.succeeded(running, took_ms, stopping_ms);
             steps.push(commit);
         } else if failed || age_ms > reports.pace.budget_ms(running) {
             let release = progress(ring, reports, &running.owner, running);
@@ -127,7 +122,7 @@ pub(super) fn finish(
 }
 
 /// The reassignment of a dead member's slots, once its safety window has expired and another member is up.
-pub(super) fn reassign(state: &State, ring: &RingState, reports: &Reports) -> Option<RingCommand> {
+pub(super) fn reassign(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
     let mut expired = ring
         .changes
         .iter()
@@ -153,8 +148,7 @@ pub(super) fn reassign(state: &State, ring: &RingState, reports: &Reports) -> Op
     let report = ring
         .by_handle(dead)
         .and_then(|member| reports.node(&member.node_id));
-    let is_stateless = state.rules().hands_over_at_exit
-        && report.is_some_and(|report| report.service.is_stateless);
+    let is_stateless = report.is_some_and(|report| report.service.is_stateless);
     Some(RingCommand::Reassign {
         change,
         lists,
@@ -163,12 +157,8 @@ pub(super) fn reassign(state: &State, ring: &RingState, reports: &Reports) -> Op
 }
 
 /// New terms for the first node whose restarted service waits for them.
-pub(super) fn renew_terms(
-    state: &State,
-    ring: &RingState,
-    reports: &Reports,
-) -> Option<RingCommand> {
-    if !ring.capabilities().has_leases || !state.rules().hands_over_at_exit {
+pub(super) fn renew_terms(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
+    if !ring.capabilities().has_leases {
         return None;
     }
     reports.nodes.iter().find_map(|(node, report)| {

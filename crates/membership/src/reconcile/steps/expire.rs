@@ -1,10 +1,9 @@
 //! Forgets nodes that registered, never became members and went away.
 
-use crate::rules::levels::Feature;
 use annulus_ring::NodeId;
 
 use crate::{
-    model::{Change, RingCommand, RingState, State},
+    model::{Change, RingCommand, RingState},
     reports::Reports,
 };
 
@@ -14,15 +13,7 @@ pub const FORGET_AFTER_MS: u64 = 60 * 60 * 1000;
 
 /// The command that forgets one expired node. Its process can return: it holds no data, so its handshake
 /// registers it again.
-pub(super) fn next_step(
-    state: &State,
-    ring: &RingState,
-    reports: &Reports,
-    now_ms: u64,
-) -> Option<RingCommand> {
-    if !Feature::Forgetting.is_in(state.feature_level) {
-        return None;
-    }
+pub(super) fn next_step(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     let (node, _) = reports.departed.iter().find(|&(node, since_ms)| {
         let report = reports.node(node);
         // The node may have connected and left again between two refreshes.

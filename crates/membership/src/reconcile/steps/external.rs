@@ -13,7 +13,7 @@ use crate::{
         external::{ExternalCommand, MAX_MOVE_SLOTS, Move, Task, TaskResult},
     },
     reports::{Movers, Reports},
-    rules::{chain, levels::Feature},
+    rules::chain,
 };
 
 /// A move holds at most one in this many of the ring's slots.
@@ -25,31 +25,20 @@ pub(super) fn next(
     reports: &mut Reports,
     now_ms: u64,
 ) -> Option<Next> {
-    let is_replicated = Feature::ReplicatedStores.is_in(state.feature_level);
     reports.movers.derived.see(state, ring);
     let mut command = expiry(ring, &reports.movers, now_ms);
-    if is_replicated && ring.founded {
+    if ring.founded {
         command = command
             .or_else(|| detours::next(ring, &mut reports.movers))
-            .or_else(|| {
-                state
-                    .rules()
-                    .unblocks_maintenance
-                    .then(|| handovers::unblock(ring))?
-            })
-            .or_else(|| {
-                state
-                    .rules()
-                    .passes_over_heirs
-                    .then(|| heirs::give_up(ring))?
-            })
+            .or_else(|| handovers::unblock(ring))
+            .or_else(|| heirs::give_up(ring))
             .or_else(|| handovers::next(ring, reports));
     }
     let command = match (command, &ring.transition) {
         (Some(command), _) => command,
         (None, Some(transition)) => advance(state, ring, transition, reports, now_ms)?,
         (None, None) => {
-            return begin(ring, &mut reports.movers, is_replicated)
+            return begin(ring, &mut reports.movers)
                 .or_else(|| balance::start_round(ring, reports, now_ms).map(Next::Propose));
         }
     };
@@ -82,7 +71,7 @@ fn expiry(ring: &RingState, movers: &Movers, now_ms: u64) -> Option<ExternalComm
     })
 }
 
-fn begin(ring: &RingState, movers: &mut Movers, may_detour: bool) -> Option<Next> {
+fn begin(ring: &RingState, movers: &mut Movers) -> Option<Next> {
     if !ring.founded || ring.paused.is_some() {
         return None;
     }
@@ -93,8 +82,7 @@ fn begin(ring: &RingState, movers: &mut Movers, may_detour: bool) -> Option<Next
     if movers.derived.is_complete {
         return None;
     }
-    let repair = tidy::complete_replica_sets(ring)
-        .or_else(|| detours::begin_repair(ring).filter(|_| may_detour));
+    let repair = tidy::complete_replica_sets(ring).or_else(|| detours::begin_repair(ring));
     movers.derived.is_complete = repair.is_none();
     repair.map(Next::Propose)
 }

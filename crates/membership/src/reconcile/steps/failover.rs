@@ -58,7 +58,7 @@ pub(super) fn next_step(ring: &RingState, reports: &Reports, now_ms: u64) -> Vec
         }
         // A node seals a whole batch or none of it, so slots in which it is untrusted get separate
         // batches. After a timeout any replica may be at fault, so each replica set gets its own batch.
-        let isolates = reports.by_slot && reports.batches.has_timed_out(&owner.node_id);
+        let isolates = reports.batches.has_timed_out(&owner.node_id);
         let mut groups: BTreeMap<Vec<Handle>, Vec<Slot>> = BTreeMap::new();
         for slot in slots {
             let is_suspect = |handle: &Handle| {
@@ -128,7 +128,7 @@ fn incoming_successor(
 
 /// Undoes a transition that keeps slots from taking writes, if the old replica sets would take them.
 pub(super) fn requeue(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
-    let transition = ring.transition.as_ref().filter(|_| reports.by_slot)?;
+    let transition = ring.transition.as_ref()?;
     if transition.step == Step::FlippingBack || ring.seals_at_switch() {
         return None;
     }
@@ -176,12 +176,11 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
                 .next_cache_owner(sets)
                 .is_some_and(Replica::has_failed)
             && owner.can_take_over(slot)
-            && reports.by_slot
         {
             found.after_rollback.push(slot);
             continue;
         }
-        let cause = fleet.fault(slot).filter(|_| reports.by_slot && fences);
+        let cause = fleet.fault(slot).filter(|_| fences);
         let cut_off = match cause.map(|(_, cause)| cause) {
             _ if owner.has_failed() => false,
             Some(OutageCause::OwnerDataOld) => false,
@@ -251,11 +250,11 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
         });
         match helper.map(|replica| replica.member.handle) {
             // It hands the slot back before the joint step, so the copies need not be repeated.
-            Some(to) if reports.fails_over_to_outgoing && may_succeed_while_moving(sets, to) => {
+            Some(to) if may_succeed_while_moving(sets, to) => {
                 found.by_pair.entry((from, to)).or_default().push(slot);
             }
-            Some(_) if reports.by_slot => found.after_rollback.push(slot),
-            Some(_) | None => {}
+            Some(_) => found.after_rollback.push(slot),
+            None => {}
         }
     }
     found

@@ -20,8 +20,7 @@ pub(super) fn rebalance(
     now_ms: u64,
 ) -> Option<RingCommand> {
     let soaks = |transition| soak_left_ms(ring, transition, state.ring_time_ms) > 0;
-    if !reports.plans_restarts
-        || !reports.is_held_up(ring)
+    if !reports.is_held_up(ring)
         || ring.capabilities().switches_by_batch
         || ring.paused.is_some()
         || ring.conversion.is_some()

@@ -143,7 +143,7 @@ fn ordered_work(
             Some(_) => None,
             None => tidy::tidy(ring, reports, now_ms),
         })
-        .or_else(|| expire::next_step(state, ring, reports, now_ms))
+        .or_else(|| expire::next_step(ring, reports, now_ms))
         .or_else(|| balance::next_step(ring, reports, now_ms))
         .map(Next::Propose)
 }
@@ -177,10 +177,10 @@ fn priority_work(
     }
     // A pause must not leave slots without an owner either, or a transition unable to end.
     if let Some(command) = window::next_step(ring, reports, now_ms)
-        .or_else(|| exclusive::reassign(state, ring, reports))
+        .or_else(|| exclusive::reassign(ring, reports))
         .or_else(|| balance::give_way(ring, reports, now_ms))
         .or_else(|| cache_round::stop(state, ring, reports, now_ms))
-        .or_else(|| exclusive::renew_terms(state, ring, reports))
+        .or_else(|| exclusive::renew_terms(ring, reports))
         .or_else(|| {
             let failovers = failover::next_step(ring, reports, now_ms);
             start_batches(ring, failovers)
@@ -191,7 +191,7 @@ fn priority_work(
         .or_else(|| dead_owner::make_way(state, ring, reports))
         .or_else(|| warm_up::abort_unreadable(state, ring, reports, now_ms))
         .or_else(|| warm_up::repeat(ring, reports, now_ms))
-        .or_else(|| overtaken::requeue(state, ring, reports))
+        .or_else(|| overtaken::requeue(ring, reports))
         .or_else(|| exits::next_step(state, ring, reports, now_ms))
         .or_else(|| single::unseal(ring, reports, now_ms))
         .or_else(|| restart::finish_rebuild(ring, reports))
@@ -221,7 +221,7 @@ fn priority_work(
         return ControlFlow::Break(refill::advance(state, ring, running, reports));
     }
     if let Some(transition) = &ring.transition {
-        let step = unknown_joiners::requeue(ring, transition, reports)
+        let step = unknown_joiners::requeue(ring, transition)
             .or_else(|| next_transition_step(state, ring, transition, reports, now_ms));
         return ControlFlow::Break(step);
     }

@@ -7,19 +7,15 @@ use annulus_ring::{Handle, Member, Step};
 use super::current;
 use crate::{
     health::Purpose,
-    model::{Change, ChangeId, ChangePhase, RingCommand, RingState, State, TransitionState},
+    model::{Change, ChangeId, ChangePhase, RingCommand, RingState, TransitionState},
     reports::Reports,
     rules::{exclusive::may_inherit, fold},
 };
 
 /// The command that returns the running changes to the queue, or aborts one, for the sake of a later one.
-pub(super) fn requeue(
-    state: &State,
-    ring: &RingState,
-    reports: &mut Reports,
-) -> Option<RingCommand> {
+pub(super) fn requeue(ring: &RingState, reports: &mut Reports) -> Option<RingCommand> {
     let transition = ring.transition.as_ref()?;
-    if !state.rules().yields_to_later_changes || ring.paused.is_some() || transition.balances {
+    if ring.paused.is_some() || transition.balances {
         return None;
     }
     let command = RingCommand::Requeue {

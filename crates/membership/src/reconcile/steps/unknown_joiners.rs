@@ -7,7 +7,7 @@ use annulus_ring::{MemberState, Slot, Step};
 
 use super::{Gap, Missing, current};
 use crate::{
-    model::{ChangeId, RingCommand, RingState, TransitionState},
+    model::{RingCommand, RingState, TransitionState},
     reports::Reports,
     rules::removal,
 };
@@ -51,26 +51,8 @@ pub(super) fn gap(
 
 /// Returns a join that needs its ack to the queue until abandoned slots have restarted. The ack would come too
 /// late, because the member may have vouched for their replicas since they were declared stopped.
-///
-/// Below level 3 no command requeues a transition, so the join is aborted.
-pub(super) fn requeue(
-    ring: &RingState,
-    transition: &TransitionState,
-    reports: &Reports,
-) -> Option<RingCommand> {
+pub(super) fn requeue(ring: &RingState, transition: &TransitionState) -> Option<RingCommand> {
     let is_late = needs_ack(ring, transition) && !removal::given_up(ring).is_empty();
-    if !is_late {
-        return None;
-    }
-    if reports.by_slot {
-        let transition = transition.id;
-        return Some(RingCommand::Requeue { transition });
-    }
-    let is_join = |id: &&ChangeId| {
-        ring.changes
-            .get(id)
-            .is_some_and(|record| record.change.joiner().is_some())
-    };
-    let change = *transition.changes.iter().find(is_join)?;
-    Some(RingCommand::Abort { change })
+    let transition = transition.id;
+    is_late.then_some(RingCommand::Requeue { transition })
 }

@@ -13,7 +13,7 @@ use crate::{
 pub enum Operation {
     /// Changing the replication factor and quorums.
     ChangeRf,
-    /// Doubling the slots, and changing the hash. A durable ring's hash also needs [`Feature::Repartitions`].
+    /// Doubling the slots, and changing the hash.
     Convert,
     /// Having this layout.
     Layout(Strategy),
@@ -25,7 +25,7 @@ pub enum Operation {
     WarmUp,
     /// A limit on serving without the control plane.
     SafetyWindow,
-    /// Failure detection and automatic removal. Changing the detector's times also needs [`Feature::TimeSettings`].
+    /// Failure detection and automatic removal.
     FailureDetection,
     /// Maintenance of a member.
     Maintenance,
