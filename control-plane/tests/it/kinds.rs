@@ -262,10 +262,13 @@ async fn a_server_accepts_exactly_what_the_table_lists() {
 async fn a_refusal_says_which_external_rings_support_the_operation() {
     let assert_limits = |operation: Operation, status: Status| {
         assert_eq!(cause(&status).0, "NotForExternal");
-        assert_eq!(
-            Some(status.message()),
-            operation.external_limits().as_deref()
-        );
+        let limit = match operation {
+            Operation::Layout(_) => "use slots or tokens",
+            Operation::ChangeLayout => "the one that it was created with",
+            Operation::Maintenance => "maintenance with one replica",
+            _ => "except by bytes and with one replica",
+        };
+        assert!(status.message().contains(limit), "{status:?}");
     };
     for level in [FeatureLevel::FLOOR.0, FeatureLevel::NEWEST.0] {
         let cluster = server_at(level).await;
@@ -328,9 +331,9 @@ async fn a_refused_measure_recommends_requests_only_where_they_are_accepted() {
     let cluster = server_at(FeatureLevel::NEWEST.0).await;
     for (ring, kind, advice) in [
         ("single", (Mode::Durable, 1), "use more replicas"),
-        ("durable", (Mode::Durable, 3), "use `--by requests`"),
-        ("cache", (Mode::Cache, 3), "use `--by requests`"),
-        ("exclusive", (Mode::Exclusive, 1), "use `--by requests`"),
+        ("durable", (Mode::Durable, 3), "only by requests"),
+        ("cache", (Mode::Cache, 3), "only by requests"),
+        ("exclusive", (Mode::Exclusive, 1), "only by requests"),
     ] {
         let by_bytes = Operation::Balance(Measure::Bytes);
         let result = attempt(&cluster, cluster.admin(1), ring, kind, by_bytes).await;

@@ -3,12 +3,10 @@
 use annulus_membership::{
     Operation, Rejection, RingCommand,
     balance::{Measure, Mode},
-    balancing::Unsupported,
 };
 use annulus_proto::{convert, v1};
-use annulus_ring::RingName;
 
-use super::{Admin, external, request_id_of};
+use super::{Admin, request_id_of};
 use crate::api::{
     balance, check_not_recovering,
     forwarding::{Call, Place, forward},
@@ -61,37 +59,7 @@ pub(super) async fn set(
     }
     let every_ms = request.every_ms;
     let command = RingCommand::SetBalance { mode, every_ms, by };
-    let result = admin.propose(call, request_id, name.clone(), command).await;
-    result.map_err(|error| state_measures(admin, &name, by, error))
-}
-
-/// If `error` refuses to balance by bytes or keys, says what this ring allows. The stored refusal predates external
-/// rings that balance by bytes, and recommends requests also where those are refused.
-fn state_measures(
-    admin: &Admin,
-    name: &RingName,
-    by: Option<Measure>,
-    error: ApiError,
-) -> ApiError {
-    let ApiError::Rejected(rejection @ Rejection::CannotBalance { .. }) = error else {
-        return error;
-    };
-    let message = admin.context.read_state(|state| {
-        let config = &state.rings.get(name)?.config;
-        let supports = |by| config.supports(Operation::Balance(by), state.feature_level);
-        by.filter(|by| *by != Measure::Requests && !supports(*by))?;
-        Some(match supports(Measure::Requests) {
-            true => "this ring can be balanced only by requests; use `--by requests`".to_owned(),
-            false => Rejection::from(Unsupported::SingleReplica).to_string(),
-        })
-    });
-    match message {
-        Some(message) => ApiError::Reworded {
-            rejection: Box::new(rejection),
-            message,
-        },
-        None => rejection.into(),
-    }
+    admin.propose(call, request_id, name, command).await
 }
 
 pub(super) async fn get(
@@ -109,9 +77,7 @@ pub(super) async fn get(
     let ring = view.ring();
     if ring.capabilities().has_movers {
         let operation = Operation::Balance(Measure::Bytes);
-        view.state
-            .require(&ring.config, operation)
-            .map_err(|refusal| external::state_limits(refusal.into(), Some(operation)))?;
+        view.state.require(&ring.config, operation)?;
     }
     Ok(balance::status(&name, ring, view.reports(), now_ms, true))
 }

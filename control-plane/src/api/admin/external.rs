@@ -1,14 +1,12 @@
 //! Operators' calls about the members of an external ring, and the refusal of calls that need agents.
 
 use annulus_membership::{
-    Change, Command, DEFAULT_WEIGHT, Operation, Rejection, RingCommand, RingState, Spans, State,
+    Command, DEFAULT_WEIGHT, Rejection, RingCommand, RingState, Spans, State,
     advice::for_rejection,
     external::{ExternalCommand, MOVE_LIMITS},
 };
 use annulus_proto::{convert, v1};
-use annulus_ring::{
-    Availability, Epoch, FeatureLevel, Generation, Member, NodeId, RingName, Slot, Weight,
-};
+use annulus_ring::{Availability, Epoch, Generation, Member, NodeId, RingName, Slot, Weight};
 
 use super::{Admin, Decoded, request_id_of, respond, unknown_ring};
 use crate::{
@@ -289,35 +287,6 @@ async fn propose_derived(
     match derived {
         Ok(command) => admin.propose(call, request_id, name, command?).await,
         Err(outcome) => respond(outcome, &name),
-    }
-}
-
-/// The operation for which an external ring may refuse `command`, among those that have [`Operation::external_limits`].
-pub(super) fn limited_operation(command: &RingCommand, level: FeatureLevel) -> Option<Operation> {
-    match command {
-        RingCommand::Create { config, .. }
-        | RingCommand::External(ExternalCommand::Recreate { config }) => {
-            let layout = Operation::Layout(config.strategy);
-            (!config.supports(layout, level)).then_some(layout)
-        }
-        RingCommand::Change {
-            change: Change::Layout { .. },
-            ..
-        } => Some(Operation::ChangeLayout),
-        RingCommand::SetBalance { by, .. } => Some(Operation::Balance(by.unwrap_or_default())),
-        RingCommand::Maintain { .. } => Some(Operation::Maintenance),
-        _ => None,
-    }
-}
-
-/// If `error` is an external ring's refusal of `operation`, says which external rings support it.
-pub(super) fn state_limits(error: ApiError, operation: Option<Operation>) -> ApiError {
-    match (error, operation.and_then(Operation::external_limits)) {
-        (ApiError::Rejected(rejection @ Rejection::NotForExternal { .. }), Some(message)) => {
-            let rejection = Box::new(rejection);
-            ApiError::Reworded { rejection, message }
-        }
-        (error, _) => error,
     }
 }
 

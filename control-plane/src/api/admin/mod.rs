@@ -155,7 +155,6 @@ impl Admin {
         let unchecked = Box::pin(space::unchecked(self, call, &ring, &command)).await;
         let skipped = Box::pin(skipped::findings(self, call, &ring, &command)).await;
         let consequences = skipped::consequences(self, &ring, &command);
-        let operation = external::limited_operation(&command, self.context.node.shared().level());
         if accept && self.checks_formats(&ring) {
             command = RingCommand::AcceptUnreadable(command.into());
         } else if !accept && foreign_keys::needs_mark(self, &ring, &command) {
@@ -169,7 +168,6 @@ impl Admin {
         let mut response = match respond(outcome, &ring) {
             Ok(response) => response,
             Err(error) => {
-                let error = external::state_limits(error, operation);
                 return Err(risk::unless_held(self, call, &ring, error).await);
             }
         };

@@ -2,7 +2,7 @@
 //! leader creates plans and estimates their cost from node reports. Every server stores them.
 
 use annulus_membership::{
-    Change, Held, Operation, Plan, PlanId, Rejection, RingCommand, RingState,
+    Change, Held, Plan, PlanId, Rejection, RingCommand, RingState,
     plan::{
         Base, Facts, Load, NodeOutlook, Outlook, PairOutlook, Undo, UndoMethod, ZoneOutlook,
         outlook,
@@ -60,19 +60,12 @@ pub(super) async fn make(
         Err(answer) => return answer,
     };
     let name = ring.clone();
-    let changes_layout = planned
-        .iter()
-        .any(|change| matches!(change, Change::Layout { .. }));
     match run_blocking(move || plan_command(&name, &base.rings[&name], &planned)).await? {
         Ok(command) => {
             super::risk::check(admin, call, request_id, &ring, &command).await?;
             admin.propose(call, request_id, ring, command).await
         }
-        Err(rejection) => {
-            let operation = changes_layout.then_some(Operation::ChangeLayout);
-            let error = super::external::state_limits(rejection.into(), operation);
-            Err(super::risk::unless_held(admin, call, &ring, error).await)
-        }
+        Err(rejection) => Err(super::risk::unless_held(admin, call, &ring, rejection.into()).await),
     }
 }
 

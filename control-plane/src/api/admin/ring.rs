@@ -17,9 +17,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{
-    Admin, Decoded, change_command, external, foreign_keys, request_id_of, respond, unknown_ring,
-};
+use super::{Admin, Decoded, change_command, foreign_keys, request_id_of, respond, unknown_ring};
 use crate::{
     api::{
         ListLimits,
@@ -94,10 +92,7 @@ pub(super) async fn convert(
         (state.answer(request_id).cloned(), current)
     });
     if let Some(outcome) = outcome {
-        let level = admin.context.node.shared().level();
-        let command = current.and_then(|(strategy, _)| layout::conversion(strategy, &request).ok());
-        let operation = command.and_then(|command| external::limited_operation(&command, level));
-        return respond(outcome, &name).map_err(|error| external::state_limits(error, operation));
+        return respond(outcome, &name);
     }
     let (strategy, config) = current.ok_or_else(|| unknown_ring(&name))?;
     let command = layout::conversion(strategy, &request)?;

@@ -34,7 +34,10 @@ pub(super) fn configure(
     let level = state.feature_level;
     let lacks = |by| !ring.config.supports(Operation::Balance(by), level);
     if by.is_some_and(|by| by != Measure::Requests && lacks(by)) {
-        return Err(Unsupported::BySize.into());
+        return Err(match lacks(Measure::Requests) {
+            true => Unsupported::SingleReplica.into(),
+            false => Unsupported::BySize.into(),
+        });
     }
     // A ring with several replicas keeps a measure too, which applies once it has only one.
     let by_bytes = ring

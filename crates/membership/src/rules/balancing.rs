@@ -70,9 +70,7 @@ impl fmt::Display for Unsupported {
             Self::NoWarmUp => f.write_str(
                 "with one replica and no warm-up, a moved slot would lose its entries; set a warm-up first",
             ),
-            Self::BySize => f.write_str(
-                "bytes and keys can be balanced only on a cache ring with one replica; balance by requests instead",
-            ),
+            Self::BySize => f.write_str("this ring can be balanced only by requests"),
             Self::Unmeasured(node) => write!(
                 f,
                 "node {node} does not report its load by slot, so slots are balanced by count until it does"

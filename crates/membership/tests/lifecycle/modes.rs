@@ -3,13 +3,8 @@
 
 use std::{fs, path::Path};
 
-use annulus_membership::{
-    Mode, Operation, Rejection, RingCommand, RingConfig,
-    balance::{self, Measure},
-};
-use annulus_ring::{FeatureLevel, Strategy};
-
-use super::{availability::id, support::World};
+use annulus_membership::{Mode, Operation, balance::Measure};
+use annulus_ring::Strategy;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const PAGE: &str = "docs/reference/guarantees.md";
@@ -50,42 +45,6 @@ const ROWS: [(&str, Operation); 15] = [
         Operation::SelfService,
     ),
 ];
-
-#[test]
-fn an_external_ring_stores_the_refusals_that_were_released() {
-    let config = RingConfig {
-        external: true,
-        soak_ms: 0,
-        ..World::config(4, 1)
-    };
-    let rendezvous = RingConfig {
-        strategy: Strategy::Rendezvous,
-        ..config.clone()
-    };
-    for level in [5, 6] {
-        let mut world = World::at_level(FeatureLevel(level), config.clone());
-        let results = [
-            world.create("other", rendezvous.clone()),
-            world.ring_command(RingCommand::SetBalance {
-                mode: balance::Mode::On,
-                every_ms: None,
-                by: None,
-            }),
-            world.ring_command(RingCommand::Maintain {
-                node: id("a"),
-                for_ms: Some(1_000),
-                accept: true,
-            }),
-        ];
-        let expected = [
-            "any layout but slots",
-            "balancing by load, which agents measure; change weights or pins instead",
-            "maintenance, because the store handles its own restarts",
-        ];
-        let refusal = |what: &str| Err(Rejection::NotForExternal { what: what.into() });
-        assert_eq!(results, expected.map(refusal), "level {level}");
-    }
-}
 
 #[test]
 fn the_manual_shows_what_each_kind_supports() {

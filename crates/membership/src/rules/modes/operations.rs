@@ -88,8 +88,7 @@ impl Mode {
         }
     }
 
-    /// The refusal of `operation`. The state stores its text, so the text stays even where a later feature level has
-    /// outdated it; see [`Operation::external_limits`].
+    /// The refusal of `operation`. Its text is no part of the state hash, so it may be reworded.
     pub(crate) fn refusal(self, operation: Operation) -> Rejection {
         self.lacks(match (operation, self) {
             (Operation::ChangeRf, Self::Exclusive) => {
@@ -105,9 +104,11 @@ impl Mode {
             (Operation::Layout(_), Self::Exclusive) => {
                 "the jump layout, which cannot remove every dead node"
             }
-            (Operation::Layout(_) | Operation::ChangeLayout, _) => "any layout but slots",
+            (Operation::Layout(_), Self::External) => "this layout; use slots or tokens",
+            (Operation::Layout(_), _) => "this layout",
+            (Operation::ChangeLayout, _) => "another layout than the one that it was created with",
             (Operation::Balance(_), _) => {
-                "balancing by load, which agents measure; change weights or pins instead"
+                "balancing, except by bytes and with one replica; otherwise change weights or pins"
             }
             (Operation::WarmUp, _) => "a warm-up",
             (Operation::SafetyWindow, Self::External) => {
@@ -117,35 +118,12 @@ impl Mode {
             (Operation::FailureDetection, _) => {
                 "failure detection or automatic removal, because its members send no heartbeats"
             }
-            (Operation::Maintenance, _) => "maintenance, because the store handles its own restarts",
+            (Operation::Maintenance, _) => "maintenance with one replica; restart the store with its own tools",
             (Operation::Rebuild, Self::Exclusive) => {
                 "rebuilding a node; remove it with `annulus node remove RING NODE --dead`, then join it"
             }
             (Operation::Rebuild, _) => "rebuilding a member; replace it by a node with another name",
             (Operation::SelfService, _) => "self-service, because its members run no agent",
-        })
-    }
-}
-
-impl Operation {
-    /// Which external rings support this operation, if its stored refusal wrongly says that none does.
-    #[must_use]
-    pub fn external_limits(self) -> Option<String> {
-        let level = Feature::ReplicatedStores.level();
-        Some(match self {
-            Self::Maintenance => format!(
-                "an external ring supports maintenance only with several replicas, and from feature level {level}; \
-                 otherwise restart the store with its own tools"
-            ),
-            Self::Layout(_) | Self::ChangeLayout => format!(
-                "an external ring has the slots layout or, from feature level {level}, the tokens layout, and keeps the \
-                 one that it was created with"
-            ),
-            Self::Balance(_) => format!(
-                "an external ring is balanced only with `--by bytes`, with one replica, and from feature level {level}; \
-                 otherwise change weights or pins"
-            ),
-            _ => return None,
         })
     }
 }
