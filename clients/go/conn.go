@@ -197,7 +197,7 @@ func (r response) get(name string) string {
 // interpret converts a response into the error that the router expects.
 func (c *Conn) interpret(target Target, r response) error {
 	code, rejection := status.Code(r.err), Rejection(r.get)
-	// A node of an earlier release, or another program, does not say whether the call was misdirected.
+	// Another program at the address does not say whether the call was misdirected.
 	suspicious := r.get(headerMisdirected) == "" && (rejection != nil || code == codes.Unimplemented)
 	if suspicious || r.get(headerMisdirected) == "true" {
 		c.pool.Drop(c.address(target.Node), reconnectInterval)

@@ -111,16 +111,6 @@ class ServerFaultTest(GatewayCase):
         commands = [("EVALSHA", digest, 1, key), ("INCR", key)]
         self.assertEqual(self.client.pipeline(commands), [2, 3])
 
-    def test_fence_of_a_released_agent_is_refused_with_the_remedy(self) -> None:
-        key, server = self.stored_key("n7"), self.fleet.servers["n7"]
-        with frozen(self.fleet.agents["n7"]):
-            self.assertEqual(server.hdel("annulus:fence", "token"), 1)
-            reply = self.connect(self.gateway("--request-timeout 2s")).call(
-                "SET", key, "new"
-            )
-        self.assert_error(reply, "UNAVAILABLE .*n7.*upgrade")
-        self.assertEqual(server.get(key), b"old")
-
 
 class BackupTest(GatewayCase):
     def test_a_backup_fails_no_write_but_a_promotion_does(self) -> None:

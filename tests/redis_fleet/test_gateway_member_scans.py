@@ -116,7 +116,7 @@ class MemberScanTest(GatewayCase):
                 scan.fill(client)
                 self.assertEqual(set(scan.finish(client.call)), MEMBERS)
 
-    def test_cursor_alternates_with_scripts_and_with_a_gateway_of_0_3_0(self) -> None:
+    def test_cursor_alternates_between_scripts_and_commands(self) -> None:
         fleet = self.start_fleet()
         nodes = [fleet.add(program, 1)[0] for program in (REDIS, REDIS_8, VALKEY)]
         fleet.bootstrap(nodes, {})
@@ -126,13 +126,11 @@ class MemberScanTest(GatewayCase):
             for scan in self.open_scans(client, node):
                 found = scan.finish(in_script(client), in_script(strict), client.call)
                 self.assertEqual(found, sorted(MEMBERS))
-            # The server gets the same command as from a gateway of 0.3.0.
             direct = Connection(fleet.servers[node].info()["tcp_port"])
             self.addCleanup(direct.close)
             for scan in self.open_scans(client, node):
-                self.assertEqual(set(scan.finish(direct.call, client.call)), MEMBERS)
                 for call in (client.call, in_script(client)):
-                    # That gateway got this cursor from another server.
+                    # A cursor that names no server starts again.
                     scan.cursor, scan.found = 7, []
                     self.assertEqual(scan.finish(call), sorted(MEMBERS))
                 for cursor in ("x", "1.5", 1 << 64):

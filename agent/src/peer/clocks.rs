@@ -47,11 +47,8 @@ impl Shared {
                 break;
             }
             let asked = Clock::now();
-            let time = match Box::pin(peer.identify(v1::IdentifyRequest {})).await {
-                Err(status) if status.code() == Code::Unimplemented => None,
-                response => time_of(&response?),
-            };
-            // Agents up to 0.3.0 send neither their time nor deadlines.
+            let time = time_of(&Box::pin(peer.identify(v1::IdentifyRequest {})).await?);
+            // A peer whose store has no deadlines sends no time.
             clock.observe(asked, time.unwrap_or(asked));
         }
         Ok(())

@@ -21,8 +21,6 @@ pub(crate) enum Replica {
     Filled(Filled),
     /// It has no watermark, so it may lack writes that it, or the replica that it replaced, has acknowledged.
     Unfilled,
-    /// Its agent is older than these calls.
-    Unsupported,
 }
 
 /// A replica that has a watermark.
@@ -43,26 +41,23 @@ impl Shared {
     ) -> Result<Replica, FetchError> {
         // A tail from a future term has no records.
         let from = Some(Position::new(view.reign(slot).next(), 0));
-        // A current agent gives this code once at most, if its view changes during the call.
-        for _ in 0..2 {
-            let (source, mut stream) =
-                match self.replica_tail(view, NO_BATCH, node, slot, from).await {
-                    Err(FetchError::Answer {
-                        code: Code::FailedPrecondition,
-                        ..
-                    }) => continue,
-                    opened => opened?,
-                };
-            let chunk = source.received(stream.try_next().await)?;
-            let chunk = chunk.ok_or_else(|| source.incomplete())?;
-            let held = Position::from(chunk.cut.ok_or_else(|| source.incomplete())?);
-            let (node, floor) = (node.clone(), chunk.collected.map(Into::into));
-            return Ok(match held == Position::default() {
-                true => Replica::Unfilled,
-                false => Replica::Filled(Filled { node, held, floor }),
-            });
-        }
-        Ok(Replica::Unsupported)
+        let open = || self.replica_tail(view, NO_BATCH, node, slot, from);
+        let (source, mut stream) = match open().await {
+            // The peer's view has changed during the call.
+            Err(FetchError::Answer {
+                code: Code::FailedPrecondition,
+                ..
+            }) => open().await?,
+            opened => opened?,
+        };
+        let chunk = source.received(stream.try_next().await)?;
+        let chunk = chunk.ok_or_else(|| source.incomplete())?;
+        let held = Position::from(chunk.cut.ok_or_else(|| source.incomplete())?);
+        let (node, floor) = (node.clone(), chunk.collected.map(Into::into));
+        Ok(match held == Position::default() {
+            true => Replica::Unfilled,
+            false => Replica::Filled(Filled { node, held, floor }),
+        })
     }
 
     /// Merges the records above `from` of `replica`. Fails if it was emptied after [`Self::examine`].

@@ -100,7 +100,7 @@ impl PeerService {
         batch: u64,
     ) -> Result<(), Status> {
         if batch == inherit::NO_BATCH {
-            // The caller takes `FailedPrecondition` for the answer of an older agent.
+            // A caller of 0.6.0 takes `FailedPrecondition` to mean that this node lacks the call.
             let admitted = self.shared.guard.admit_heir(slot, &source).await;
             return admitted.map_err(|refusal| Status::unavailable(refusal.to_string()));
         }

@@ -294,12 +294,9 @@ impl Heir<'_> {
             let Ok(replica) = answer else { continue };
             answered += 1;
             awaited -= usize::from(is_up);
-            // An older agent counts, because a rolling upgrade would otherwise empty the cache.
-            counted += usize::from(!matches!(replica, Replica::Unfilled));
-            match replica {
-                Replica::Filled(replica) => filled.push(replica),
-                Replica::Unsupported => self.shared.guard.report_unrepaired(),
-                Replica::Unfilled => {}
+            if let Replica::Filled(replica) = replica {
+                counted += 1;
+                filled.push(replica);
             }
         }
         let is_complete = counted >= needed;

@@ -20,7 +20,7 @@ pub(crate) struct RingPolicy {
     pub safety_window: Option<Duration>,
     /// `None` if the ring refills no replicas.
     pub refill: Option<v1::RefillTerms>,
-    /// Zero without a warm-up, or if the leader is too old to state it.
+    /// Zero without a warm-up.
     pub warm_up_limit: Duration,
 }
 

@@ -79,12 +79,6 @@ impl From<v1::RingStatus> for RingView {
             .flat_map(|it| &mut it.waiting_for);
         let reasons = ring.changes.iter_mut().map(|change| &mut change.reason);
         hints::fill_all(waits.chain(reasons).chain(&mut ring.warnings), &ring.ring);
-        let is_judged_by_leader = Health::from_wire(ring.health).is_some();
-        let is_from_leader =
-            ring.conditions_known || ring.freshness.is_some_and(|it| it.linearizable);
-        if is_from_leader && !is_judged_by_leader {
-            health::judge(&mut ring, None);
-        }
         let is_waiting = health::is_waiting(&ring);
         let running = Vec::from_iter(
             ring.nodes
@@ -174,7 +168,6 @@ impl From<v1::RingStatus> for RingView {
             retained_copies: ring.retained_copies,
             conditions: ring.conditions.into_iter().map(Into::into).collect(),
             health: Health::from_wire(ring.health),
-            is_judged_by_leader,
             is_waiting,
             warnings: ring.warnings,
             watchers_at: counts(ring.watchers_at),

@@ -128,7 +128,6 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
         }
         "RingHasMembers" => "to delete it anyway, run `annulus ring delete RING --yes --force`",
         "NodesAbsent" => "`annulus ring recover RING` lists them and shows how to use --absent",
-        "SingleReplica" => "raise the level with `annulus cluster upgrade finalize`",
         "NotDurable" if is(cause::REPARTITION) => {
             "a cache ring keeps its seed, and a new hash empties it: \
              `annulus ring convert RING --hash HASH --accept`. To keep a Redis cache's entries, \

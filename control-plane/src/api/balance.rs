@@ -224,8 +224,8 @@ fn describe(
         }
         Activity::Waiting(Wait::Unmeasured(node)) if loads.lacks_sizes(node) => {
             let reason = format!(
-                "node {node} does not report the sizes of its slots; that needs a Redis agent of 0.4.0 or \
-                 later, which may run MEMORY USAGE"
+                "node {node} does not report the sizes of its slots; that needs a Redis agent \
+                 that may run MEMORY USAGE"
             );
             return ("waiting", "unmeasured", reason);
         }

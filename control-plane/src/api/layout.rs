@@ -65,7 +65,7 @@ pub(super) fn conversion(
         .transpose()?;
     let unknown = |name: &String| name.parse::<Strategy>().is_err();
     if let layout @ Some(_) = request.layout.clone().filter(unknown) {
-        // The state machine rejects the unknown layout, with the same error reasons as version 0.1.0.
+        // The state machine rejects the unknown layout.
         let double = request.double;
         return Ok(RingCommand::Convert {
             hash,

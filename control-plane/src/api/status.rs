@@ -184,12 +184,6 @@ pub(crate) enum ApiError {
         "the leader is new, and node {0} has not reported to it yet; nothing was changed, try again"
     )]
     NodesReconnecting(NodeId),
-    /// A task's node predates tasks.
-    #[error(
-        "node {0} runs a version before 0.3.0; upgrade it, or create the command's marker file in \
-         its agent directory (`accept-old-data`, `scrub-now` or `clear-damage`)"
-    )]
-    TasksUnsupported(NodeId),
     /// A node could not run a task.
     #[error("node {node} could not do this: {reason}")]
     TaskFailed { node: NodeId, reason: String },
@@ -313,7 +307,6 @@ impl ApiError {
             | Self::UpgradeBlocked(_)
             | Self::NodeUnreachable(_)
             | Self::NodeNotConnected(_)
-            | Self::TasksUnsupported(_)
             | Self::TaskFailed { .. }
             | Self::NotEnoughSpace(_)
             | Self::NotEnoughMemory(_)
@@ -385,7 +378,6 @@ impl ApiError {
             Self::NodeUnreachable(_) => "NodeUnreachable",
             Self::NodeNotConnected(_) => "NodeNotConnected",
             Self::NodesReconnecting(_) => "NodesReconnecting",
-            Self::TasksUnsupported(_) => "TasksUnsupported",
             Self::TaskFailed { .. } => "TaskFailed",
             Self::NotEnoughSpace(_) => "NotEnoughSpace",
             Self::NotEnoughMemory(_) => "NotEnoughMemory",

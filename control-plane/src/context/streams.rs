@@ -78,8 +78,7 @@ struct Entry {
     load: Option<Load>,
     /// The total of copied bytes in the last report on this stream.
     copied_bytes: Option<u64>,
-    /// `None` if the agent runs no tasks.
-    tasks: Option<Tasks>,
+    tasks: Tasks,
     closed: CancellationToken,
 }
 
@@ -212,7 +211,7 @@ impl ControlStreams {
             tls: None,
             load: None,
             copied_bytes: None,
-            tasks: None,
+            tasks: Tasks::default(),
             closed: closed.clone(),
         };
         streams.insert(node.clone(), entry);
@@ -277,11 +276,11 @@ impl ControlStreams {
         &self,
         ring: &RingName,
         node: &NodeId,
-        work: impl FnOnce(Option<&mut Tasks>) -> T,
+        work: impl FnOnce(&mut Tasks) -> T,
     ) -> Option<T> {
         let mut inner = self.lock();
         let entry = inner.rings.get_mut(ring)?.streams.get_mut(node)?;
-        entry.build.is_some().then(|| work(entry.tasks.as_mut()))
+        entry.build.is_some().then(|| work(&mut entry.tasks))
     }
 
     /// The TLS status that a connected agent last reported.
@@ -295,21 +294,10 @@ impl ControlStreams {
         let Some(ring) = inner.rings.get(ring) else {
             return BTreeMap::new();
         };
-        // Agents of version 0.1.0 report their size, but no load.
-        let size = |node| {
-            let held = ring.reports.node(node)?.held?;
-            Some(Load {
-                keys: Some(held.keys),
-                bytes: Some(held.bytes),
-                ..Load::default()
-            })
-        };
         ring.streams
             .iter()
             .filter(|(_, entry)| entry.heard_ms >= heard_since_ms)
-            .filter_map(|(node, entry)| {
-                Some((node.clone(), entry.load.clone().or_else(|| size(node))?))
-            })
+            .filter_map(|(node, entry)| Some((node.clone(), entry.load.clone()?)))
             .collect()
     }
 
@@ -388,22 +376,19 @@ impl ControlStream {
         self.with_reports(|reports| reports.set_problem(&self.node, problem, now_ms));
     }
 
-    /// Records the agent's build, and whether it runs tasks.
-    pub(crate) fn set_build(&self, build: Build, runs_tasks: bool) {
-        self.update(|entry| {
-            entry.build = Some(build);
-            entry.tasks = runs_tasks.then(Tasks::default);
-        });
+    /// Records the agent's build.
+    pub(crate) fn set_build(&self, build: Build) {
+        self.update(|entry| entry.build = Some(build));
     }
 
     /// Records the results of tasks, and returns the tasks to send.
     pub(crate) fn exchange_tasks(&self, results: Vec<TaskResult>) -> Vec<TaskOrder> {
         let mut unsent = Vec::new();
         self.update(|entry| {
-            if let Some(tasks) = &mut entry.tasks {
-                results.into_iter().for_each(|result| tasks.finish(result));
-                unsent = tasks.take_unsent();
+            for result in results {
+                entry.tasks.finish(result);
             }
+            unsent = entry.tasks.take_unsent();
         });
         unsent
     }

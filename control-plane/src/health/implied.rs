@@ -47,7 +47,7 @@ pub(super) fn conditions(ring: &RingStatus, times: Option<Times>) -> Vec<Conditi
     found
 }
 
-/// The conditions that a server may show only in other fields: an old one, or one at feature level 1.
+/// The conditions that other fields show, unless they are listed. A recovery has none until the log records it.
 fn unlisted(ring: &RingStatus) -> Vec<Condition> {
     let obstacle = ring
         .repartition

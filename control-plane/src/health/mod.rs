@@ -1,7 +1,6 @@
 //! The one judge of a ring's health.
 //!
-//! The leader passes each ring's status through [`judge`], for the RPCs and for the metrics. The CLI does the same with
-//! the status from a server that predates severities, so the judge reads nothing but that message.
+//! The leader passes each ring's status through [`judge`], for the RPCs and for the metrics.
 
 mod implied;
 mod members;

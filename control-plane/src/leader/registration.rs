@@ -125,8 +125,7 @@ fn check_sources(context: &Context, ring: &RingName, node: &NodeId) -> Result<()
     })
 }
 
-/// Commits the node's service address if it changed. Feature level 1 cannot store it, but agents
-/// reconnect when the level rises.
+/// Commits the node's service address if it changed.
 async fn publish_service(
     context: &Context,
     ring: &RingName,

@@ -42,7 +42,10 @@ async fn single_server() -> (Cluster, Vec<Agent>) {
 async fn load_and_skew_statistics_count_only_connected_members() {
     let (cluster, mut agents) = single_server().await;
     let outsider = Agent::start(&cluster, hello("d")).await;
-    // Like an agent of version 0.1.0, c sends only its size.
+    agents[2].report_load(v1::Load {
+        keys: Some(160),
+        ..v1::Load::default()
+    });
     for (agent, rate) in [(&agents[0], 300.0), (&agents[1], 100.0), (&outsider, 0.0)] {
         let range = |slot| v1::HotRange {
             slot,

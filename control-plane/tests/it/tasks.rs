@@ -28,10 +28,7 @@ impl Fixture {
             ..create("r")
         };
         cluster.admin(1).create_ring(ring).await.unwrap();
-        let mut hello = v1::Hello {
-            runs_tasks: true,
-            ..hello("a")
-        };
+        let mut hello = hello("a");
         let agent = Agent::start(&cluster, hello.clone()).await;
         hello.incarnation = agent.welcomed().await.incarnation;
         hello.empty = false;

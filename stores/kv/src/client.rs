@@ -30,7 +30,7 @@ pub(crate) use self::{
 use crate::{
     limits::{self, LimitError},
     pb::{self, kv_client::KvClient as Stub},
-    refused::{Cause, Refused, reconnect_if_misdirected, refused_at_gate},
+    refused::{Cause, Refused, refused_at_gate},
     wire,
 };
 
@@ -286,10 +286,7 @@ impl KvClient {
                 version: version.into(),
                 epoch: Epoch(response.epoch),
             }),
-            Some(pb::write_result::Result::Refused(refused)) => {
-                self.note_refusal(target, &refused);
-                Err(call_error(refused.into()))
-            }
+            Some(pb::write_result::Result::Refused(refused)) => Err(call_error(refused.into())),
             None => Err(CallError::Unknown("the node's response is empty".into())),
         }
     }
@@ -341,10 +338,7 @@ impl KvClient {
                 watermark: found.watermark.map(Into::into),
                 epoch: Epoch(response.epoch),
             }),
-            Some(pb::get_response::Result::Refused(refused)) => {
-                self.note_refusal(target, &refused);
-                Err(call_error(refused.into()))
-            }
+            Some(pb::get_response::Result::Refused(refused)) => Err(call_error(refused.into())),
             None => Err(CallError::Unknown("the node's response is empty".into())),
         }
     }
@@ -372,10 +366,6 @@ impl KvClient {
         let addressee = Addressee::of(self.ring(), target);
         let channel = self.channels.addressed(&target.endpoint, addressee);
         channel.map_err(|error| CallError::Unavailable(error.into()))
-    }
-
-    fn note_refusal(&self, target: &Target, refused: &pb::Refused) {
-        reconnect_if_misdirected(&self.channels, &target.node_id, &target.endpoint, refused);
     }
 
     /// Starts a background refresh of the ring if the node responded with a newer epoch.

@@ -1,9 +1,9 @@
 //! The reasons for which a node rejects a request, and their protobuf conversions.
 
 use annulus_agent::{grpc::MISDIRECTED, guard::Refusal, store::StoreError};
-use annulus_client::{Channels, explain};
+use annulus_client::explain;
 use annulus_proto::{grpc, v1};
-use annulus_ring::{Endpoint, Epoch, NodeId};
+use annulus_ring::{Epoch, NodeId};
 use tonic::{Code, Status};
 
 use crate::{limits::LimitError, pb};
@@ -121,20 +121,6 @@ impl Cause {
 
     pub(crate) fn at(self, epoch: Epoch) -> Refused {
         Refused { epoch, cause: self }
-    }
-}
-
-/// Reconnects if a rejection suggests that the address leads to a node other than `asked`. Nodes of
-/// earlier releases do not report that directly, so it has to be inferred.
-pub(crate) fn reconnect_if_misdirected(
-    channels: &Channels,
-    asked: &NodeId,
-    endpoint: &Endpoint,
-    refused: &pb::Refused,
-) {
-    let cause = Refused::from(refused.clone()).cause;
-    if cause.is_misdirected() || cause == Cause::NotMember || cause.owner() == Some(asked) {
-        channels.reconnect(endpoint);
     }
 }
 

@@ -39,10 +39,6 @@ if op == 'restore' then
   if call('HEXISTS', copy, ARGV[4]) == 0 then return {OK, fenced, string.rep('C', entries)} end
   local measure, bytes = ARGV[5], tonumber(ARGV[6])
   local written = call('HMGET', copy, unpack(ARGV, 7, 6 + entries))
-  -- The 0.1.0 client marks a deletion with a key.
-  local gone = {}
-  for i = 1, entries do gone[i] = 'annulus:gone:' .. KEYS[2 + i] end
-  local any_gone = call('EXISTS', unpack(gone)) > 0
 
   local info = call('INFO', 'memory')
   local limit = tonumber(string.match(info, '\nmaxmemory:(%d+)') or 0)
@@ -91,7 +87,7 @@ if op == 'restore' then
   local outcomes = {}
   for i = 1, entries do
     local outcome, at = 'S', 4 + entries + 3 * i
-    if not written[i] and not (any_gone and call('EXISTS', gone[i]) == 1) then
+    if not written[i] then
       outcome = restore(KEYS[2 + i], ARGV[at], ARGV[at + 1], ARGV[at + 2])
       if type(outcome) == 'table' then return outcome end
     end

@@ -17,7 +17,7 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Answer {
-    /// `None` if the peer has no view that it may state, or predates statements.
+    /// `None` if the peer has no view that it may state.
     pub statement: Option<Statement>,
     /// Whether the peer serves a slot from its saved view.
     pub has_resumed: bool,

@@ -201,7 +201,7 @@ impl<'a> Resumer<'a> {
                 slots,
                 peers = named.join(","),
                 "slots wait for a leader, or for these peers to confirm the saved view; \
-                 a peer that is stopped, was rejected or runs a version before 0.3.0 cannot"
+                 a peer that is stopped or was rejected cannot"
             ),
         }
     }

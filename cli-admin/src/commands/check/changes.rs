@@ -27,8 +27,7 @@ pub const NAME: &str = "changes";
 pub async fn check(admin: &AdminClient, cluster: &ClusterView, limit: Option<Duration>) -> Check {
     let mut check = of_status(cluster, limit);
     let rings = current_rings(cluster).into_iter();
-    let waiting =
-        rings.filter(|ring| ring.is_waiting && (limit.is_some() || !ring.is_judged_by_leader));
+    let waiting = rings.filter(|ring| ring.is_waiting && limit.is_some());
     let ages =
         Vec::from_iter(waiting.map(|ring| async move { (ring, idle_time(admin, ring).await) }));
     for (ring, age) in join_all(ages).await {

@@ -17,8 +17,8 @@ const NAMED: usize = 5;
 const RECOVER: &str = "run `annulus ring recover RING`";
 const MAKE_ROOM: &str = "free up space on the node or grow its disk; it then resumes by itself";
 const FINISH_MAINTENANCE: &str = "finish the planned restart: start the nodes in maintenance and their stores; `annulus node list RING` shows those nodes";
-const AWAIT_REFILL: &str = "the node refills each slot from its owner. If the count does not fall, as with an \
-    agent of 0.3.0 or earlier, stop the node and see `annulus node rebuild --help`";
+const AWAIT_REFILL: &str = "the node refills each slot from its owner. If the count does not fall, \
+    stop the node and see `annulus node rebuild --help`";
 
 pub fn check(cluster: &ClusterView, snapshots: &Snapshots) -> Check {
     let total = |count: fn(&RingView) -> Option<u32>| {
@@ -193,9 +193,6 @@ fn is_failing_over(ring: &RingView) -> bool {
 /// Warns where the leader's counts may be too low, so that missing data does not pass as healthy.
 fn doubts(check: &mut Check, ring: &RingView) {
     let name = Some(ring.ring.as_str());
-    if ring.unavailable_ranges.is_none() {
-        check.incomplete(name, "the leader is too old to count unavailable slots");
-    }
     let (failing, unresponsive): (Vec<&NodeView>, Vec<&NodeView>) =
         unconfirmed(ring).partition(|node| is_store_down(node));
     if let count @ 1.. = failing.len() {

@@ -230,22 +230,18 @@ async fn each_condition_has_the_same_severity_in_the_rpc_the_metric_and_check() 
             .as_str_name()
             .replace("HEALTH_", "")
             .to_lowercase();
-        // The second status is from a server that predates severities. The CLI then looks for stuck changes itself.
-        let older = (code != Code::ChangeStuck).then(|| ring_with(code));
-        for status in [status].into_iter().chain(older) {
-            let report = report(status).await;
-            assert_eq!(report["status"], health, "{code:?}");
-            let mut found = report["findings"].as_array().into_iter().flatten();
-            let finding = found
-                .find(|one| one["condition"] == code.as_str())
-                .unwrap_or(&Value::Null);
-            assert_eq!(finding["severity"], name(severity), "{code:?}");
-            let remedy = finding["remedy"].to_string();
-            assert!(
-                !remedy.contains("follow the message, or see"),
-                "{code:?} has no remedy of its own"
-            );
-        }
+        let report = report(status).await;
+        assert_eq!(report["status"], health, "{code:?}");
+        let mut found = report["findings"].as_array().into_iter().flatten();
+        let finding = found
+            .find(|one| one["condition"] == code.as_str())
+            .unwrap_or(&Value::Null);
+        assert_eq!(finding["severity"], name(severity), "{code:?}");
+        let remedy = finding["remedy"].to_string();
+        assert!(
+            !remedy.contains("follow the message, or see"),
+            "{code:?} has no remedy of its own"
+        );
     }
     assert_eq!(without_severity, 20, "the codes that only describe work");
 }

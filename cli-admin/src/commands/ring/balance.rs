@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use annulus_client::{AdminClient, AdminError};
+use annulus_client::AdminClient;
 use annulus_ring::RingName;
 use clap::Args;
 use humantime::format_duration;
@@ -19,7 +19,6 @@ use crate::{
 
 /// The rounds that the leader measures before it plans.
 const MEASURED_ROUNDS: u32 = 2;
-const UPGRADE: &str = "upgrade every server, then run `annulus cluster upgrade finalize`";
 
 /// `annulus ring balance`.
 #[derive(Debug, Args)]
@@ -45,7 +44,7 @@ impl BalanceArgs {
 
 pub(super) async fn run(global: &Global, admin: &AdminClient, args: BalanceArgs) -> Result {
     let ring = &args.ring;
-    let status = admin.balance(ring).await.map_err(failure)?;
+    let status = admin.balance(ring).await?;
     if args.only_reads() {
         return render::print(global.output, &BalanceView::new(ring.as_str(), status));
     }
@@ -57,16 +56,10 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, args: BalanceArgs)
         ));
     };
     let by = args.by.unwrap_or(Measure::from_wire(status.by()));
-    if by != Measure::Requests && status.by() == Measure::wire(None) {
-        return Err(Failure::unavailable(
-            format!("the servers in --endpoints are too old to balance by {by}"),
-            UPGRADE,
-        ));
-    }
     let set = admin
         .set_balance_by(ring, mode.wire(), args.every, Measure::wire(args.by))
         .await;
-    let mut accepted = set.map_err(failure)?;
+    let mut accepted = set?;
     let every = args.every.unwrap_or(Duration::from_millis(status.every_ms));
     accepted.notes.extend(advice(before, mode, every));
     let every = format_duration(every);
@@ -100,16 +93,6 @@ fn advice(before: Option<Mode>, mode: Mode, every: Duration) -> Option<String> {
         )),
         (_, Mode::Suggest | Mode::On) => Some(format!("{show} the latest plan")),
     }
-}
-
-fn failure(error: AdminError) -> Failure {
-    if !error.is_unsupported() {
-        return error.into();
-    }
-    Failure::unavailable(
-        "the servers in --endpoints are too old to balance by load, or are not control-plane servers",
-        UPGRADE,
-    )
 }
 
 #[cfg(test)]

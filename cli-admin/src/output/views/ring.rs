@@ -119,9 +119,6 @@ pub struct RingView {
     pub health: Option<Health>,
     /// The ring's problems and what it is waiting for. Leader only.
     pub conditions: Vec<ConditionView>,
-    /// Whether the leader itself has judged the conditions, and so has looked for stuck changes.
-    #[serde(skip)]
-    pub is_judged_by_leader: bool,
     /// Whether unfinished work waits for something that no timer or other condition explains.
     #[serde(skip)]
     pub is_waiting: bool,

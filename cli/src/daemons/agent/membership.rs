@@ -341,16 +341,13 @@ fn next_step(
     let followed = ring.changes.iter().find(|one| Some(one.id) == followed);
     let aborts_join = followed.is_some_and(|one| ChangeKind::of(&one.kind) == ChangeKind::Join);
     let Some(listed) = ring.nodes.iter().find(|one| one.node_id == node) else {
-        // Below feature level 4, the ring does not record who asked.
-        let is_own = |one: &v1::ChangeStatus| {
-            rejoin::is_automatic(one)
-                || (ring.self_service.is_none() && ChangeKind::of(&one.kind) == ChangeKind::Drain)
-        };
-        return Step::End(match rejoin::last_done(ring, node).is_some_and(is_own) {
-            _ if aborts_join => Identity::Delete,
-            true => Identity::Delete,
-            false => Identity::Keep,
-        });
+        return Step::End(
+            match rejoin::last_done(ring, node).is_some_and(rejoin::is_automatic) {
+                _ if aborts_join => Identity::Delete,
+                true => Identity::Delete,
+                false => Identity::Keep,
+            },
+        );
     };
     if listed.incarnation != incarnation && !aborts_join {
         return Step::End(Identity::Keep);
@@ -405,7 +402,6 @@ mod tests {
         };
         let ring = v1::RingStatus {
             nodes: Vec::from_iter(state.map(node)),
-            self_service: (!change.requested_by.is_empty()).then_some(false),
             changes: vec![change],
             ..Default::default()
         };
@@ -464,7 +460,6 @@ mod tests {
             ),
             (Some(Draining), ("drain", "node", Done), true, Step::Wait),
             (None, ("drain", "node", Done), true, Step::End(delete)),
-            (None, ("drain", "", Done), true, Step::End(delete)),
             (None, ("remove", "leader", Done), false, Step::End(delete)),
             (None, ("drain", "operator", Done), true, Step::End(keep)),
             (None, ("remove", "operator", Done), false, Step::End(keep)),

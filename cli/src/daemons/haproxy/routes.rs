@@ -72,7 +72,10 @@ impl Routes {
         let resolved = members.map(async |member| {
             let address = match lookup.service(&member.node_id) {
                 Some(service) => server_address(service).await,
-                None => Err("no service address is published, so its requests fail; this needs a sidecar and feature level 2".to_owned()),
+                None => Err(
+                    "no service address is published, so its requests fail; this needs a sidecar"
+                        .to_owned(),
+                ),
             };
             (&member.node_id, address)
         });

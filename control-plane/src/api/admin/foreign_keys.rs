@@ -3,7 +3,7 @@
 //! The counts come from heartbeats, so this runs before a command is proposed and never in `decide`. The
 //! reconciler checks a queued change again before it starts.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use annulus_membership::{
     Change, ChangePhase, Command, Founder, Request, RequestId, RingCommand, RingState,
@@ -141,24 +141,16 @@ async fn count<'a>(
     }
     let time = call.work_timeout();
     let deadline = Instant::now() + MAX_WAIT.min(time - COMMIT_RESERVE.min(time / 2));
-    let mut connected = BTreeSet::new();
     let mut is_validated = false;
     loop {
         let status = leader_status(admin, call, name).await?;
         let (mut found, mut unknown) = (Vec::new(), Vec::new());
         for (node, has_service) in nodes {
-            let is_own = |status: &v1::NodeStatus| status.node_id == node.as_str();
-            let is_connected = status
-                .nodes
-                .iter()
-                .any(|status| is_own(status) && status.linked == Some(true));
             match status.node_load.get(node.as_str()) {
                 Some(load) if load.foreign_keys > 0 => found.push((node, load.foreign_keys)),
                 Some(load) if !load.foreign_keys_unknown => {}
                 // Only a store that clients reach directly can hold other keys.
                 None if !*has_service => {}
-                // Still no load after a whole interval: the agent is too old to send any.
-                None if is_connected && !connected.insert(node) => {}
                 _ => unknown.push(node.to_string()),
             }
         }

@@ -95,7 +95,7 @@ fn recall(context: &Context, call: &Call, progress: &mut Progress) {
         // Other refusals follow from the replicated state. After a start, only the node's own is reliable.
         let is_final = match name.as_str() {
             "TaskFailed" => true,
-            "NodeNotConnected" | "TasksUnsupported" => !progress.is_started,
+            "NodeNotConnected" => !progress.is_started,
             _ => false,
         };
         if is_final {
@@ -152,12 +152,6 @@ fn with_tasks<T>(
     node: &NodeId,
     work: impl FnOnce(&mut Tasks) -> T,
 ) -> Result<T, ApiError> {
-    match context
-        .streams
-        .with_tasks(ring, node, |tasks| tasks.map(work))
-    {
-        Some(Some(done)) => Ok(done),
-        Some(None) => Err(ApiError::TasksUnsupported(node.clone())),
-        None => Err(ApiError::NodeNotConnected(node.clone())),
-    }
+    let done = context.streams.with_tasks(ring, node, work);
+    done.ok_or_else(|| ApiError::NodeNotConnected(node.clone()))
 }

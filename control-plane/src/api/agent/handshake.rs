@@ -75,7 +75,7 @@ pub(super) async fn run_stream(
         let end = End::refused(error, true);
         return remember(context, &hello.ring, &hello.node_id, end);
     }
-    let (claimed, runs_tasks) = (hello.lineage.take(), hello.runs_tasks);
+    let claimed = hello.lineage.take();
     let (tls, keeps_on_restart) = (hello.tls.take(), hello.keeps_on_restart);
     let load = hello.load.take().map(crate::api::load::sanitized);
     let problem = hello.problem.take().map(reports::problem);
@@ -110,7 +110,7 @@ pub(super) async fn run_stream(
             if context.node.shared().level() != level {
                 return End::Leader;
             }
-            stream.set_build(build, runs_tasks);
+            stream.set_build(build);
             if let Some(load) = load {
                 stream.set_load(load);
             }

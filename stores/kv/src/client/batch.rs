@@ -293,9 +293,6 @@ impl KvClient {
             }
         };
         self.refresh_if_behind(&group.target, response.epoch);
-        for refused in response.results.iter().filter_map(crate::wire::refusal) {
-            self.note_refusal(&group.target, refused);
-        }
         if response.results.len() != count {
             let found = response.results.len();
             let what = format!("received {found} results for {count} writes");

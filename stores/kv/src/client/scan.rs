@@ -378,7 +378,6 @@ impl Shared {
     }
 
     fn refused(&self, target: &Target, refused: pb::Refused) -> Result<Attempt, BackupError> {
-        self.client.note_refusal(target, &refused);
         let Refused { epoch, cause } = refused.into();
         match &cause {
             Cause::Invalid { name, .. } if name == RENUMBERED => Err(BackupError::Renumbered),

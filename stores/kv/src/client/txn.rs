@@ -127,10 +127,7 @@ impl KvClient {
         self.refresh_if_behind(target, response.epoch);
         match response.result {
             Some(pb::txn_response::Result::Done(result)) => Ok(result),
-            Some(pb::txn_response::Result::Refused(refused)) => {
-                self.note_refusal(target, &refused);
-                Err(call_error(refused.into()))
-            }
+            Some(pb::txn_response::Result::Refused(refused)) => Err(call_error(refused.into())),
             None => Err(CallError::Unknown("the node's response is empty".into())),
         }
     }

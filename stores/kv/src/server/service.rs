@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     limits,
     pb::{self, kv_client::KvClient, kv_server::Kv},
-    refused::{Cause, Refused, WRONG_RING, reconnect_if_misdirected, refused_at_gate},
+    refused::{Cause, Refused, WRONG_RING, refused_at_gate},
     server::{node::Node, read::Answer, write::Item},
     tags::records::check_unreserved,
     wire,
@@ -117,12 +117,6 @@ impl KvService {
         Ok(wire::stub(channel))
     }
 
-    fn note_refusal(&self, view: &NodeView, node: &NodeId, refused: &pb::Refused) {
-        if let Some(endpoint) = view.endpoint(node) {
-            reconnect_if_misdirected(&self.0.channels, node, endpoint, refused);
-        }
-    }
-
     async fn write(&self, meta: &RequestMeta, item: Item) -> Result<Position, Refused> {
         let epoch = self.0.epoch();
         limits::check_write(&item.0, item.1.as_deref())
@@ -213,9 +207,6 @@ impl KvService {
             Ok(response) => response,
             Err(unknown) => return Some(write_response(view.epoch().0, Err(unknown))),
         };
-        if let Some(refused) = response.result.as_ref().and_then(wire::refusal) {
-            self.note_refusal(view, owner, refused);
-        }
         Some(response)
     }
 
@@ -233,9 +224,6 @@ impl KvService {
             Ok(response) => response,
             Err(unknown) => return (!is_read).then(|| txn_response(view.epoch().0, Err(unknown))),
         };
-        if let Some(pb::txn_response::Result::Refused(refused)) = &response.result {
-            self.note_refusal(view, owner, refused);
-        }
         Some(response)
     }
 
@@ -271,9 +259,6 @@ impl KvService {
         // If forwarding fails, the client gets the original rejection. A read is safe to retry.
         let answer = tokio::time::timeout_at(meta.deadline, client.get(request)).await;
         let response = answer.ok()?.ok()?.into_inner();
-        if let Some(pb::get_response::Result::Refused(refused)) = &response.result {
-            self.note_refusal(view, owner, refused);
-        }
         Some(response)
     }
 

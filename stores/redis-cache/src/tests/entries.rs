@@ -113,16 +113,6 @@ fn a_released_agent_can_restore_an_entry_that_carries_its_deadline_and_idle_time
 
 #[test]
 #[ignore = "needs redis-server"]
-fn an_entry_that_the_first_client_release_deleted_is_not_restored() {
-    let (from, to, ring) = copying();
-    from.redis.run("SET k v");
-    to.redis.run("SET annulus:gone:k 1");
-    let outcome = to.restore(&ring, from.dump(&ring, "k").unwrap());
-    assert_eq!(outcome.unwrap(), Restored::Superseded);
-}
-
-#[test]
-#[ignore = "needs redis-server"]
 fn a_repeated_add_recognizes_only_its_own_entry() {
     let (from, _to, ring) = copying();
     let add = |value: &'static str, granted| {

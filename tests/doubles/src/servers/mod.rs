@@ -315,6 +315,7 @@ pub fn hello(node: &str) -> v1::Hello {
         adopted_epoch: 0,
         takes_deltas: false,
         build: Some(v1::Build::current()),
+        load: Some(v1::Load::default()),
         ..Default::default()
     }
 }

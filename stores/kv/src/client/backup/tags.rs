@@ -145,10 +145,7 @@ async fn request(
     let response = response.into_inner();
     client.refresh_if_behind(target, response.epoch);
     match response.refused {
-        Some(refused) => {
-            client.note_refusal(target, &refused);
-            Err(call_error(refused.into()))
-        }
+        Some(refused) => Err(call_error(refused.into())),
         None => Ok(response.next),
     }
 }

@@ -26,7 +26,6 @@ const WARN_AFTER: Duration = Duration::from_secs(2);
 /// Refusals that are this far apart are unrelated.
 const MAX_REFUSAL_GAP: Duration = Duration::from_secs(5);
 pub(super) const UNFENCED: &str = "it has no fence of its node; check the agent, and the server's address, database, role and maxmemory";
-const NO_TOKEN: &str = "its agent is too old for the gateway; upgrade `annulus redis serve`";
 const STALE: &str =
     "it requires a newer snapshot; check the gateway's connection to the control plane";
 const UNREADY: &str = "it does not serve the slot yet; check that its agent is running";
@@ -81,16 +80,13 @@ impl Refusals {
         let waited = self.note(fence, unit.lookup.epoch().0);
         // Reads only miss, so this may be the only sign.
         if let Some(period) = &mut self.current
-            && (waited >= WARN_AFTER || reason == NO_TOKEN)
+            && waited >= WARN_AFTER
             && !std::mem::replace(&mut period.is_logged, true)
         {
             warn!(
                 server = self.url,
                 reason, "a Redis server does not admit requests"
             );
-        }
-        if reason == NO_TOKEN {
-            return Outcome::Failed(reason.to_owned());
         }
         Outcome::Refused {
             is_stale: reason == STALE,
@@ -109,13 +105,13 @@ impl Fence {
     ) -> Result<Self, String> {
         let fields: Fields = resp::decode(reply).ok_or_else(|| resp::error_text(reply))?;
         let state = State::decode(&fields).ok_or(UNFENCED)?;
-        let token = fields.get(TOKEN).ok_or(NO_TOKEN)?;
+        let token = fields.get(TOKEN).ok_or(UNFENCED)?;
         let head = fields.get(HEAD).ok_or(UNFENCED)?;
         let fence = Self::new(token, head, Summary::of(&state));
         Ok((fence.filter(|it| it.belongs_to(identity, addressee))).ok_or(UNFENCED)?)
     }
 
-    /// Reads the reply to an `HMGET` of the token, the head and the summary. Released agents write no summary.
+    /// Reads the reply to an `HMGET` of the token, the head and the summary.
     pub(super) fn parse_summary(reply: &Bytes) -> Option<Self> {
         let (token, head, summary): (String, String, String) = resp::decode(reply)?;
         Self::new(&token, &head, Summary::decode(&summary, &token)?)

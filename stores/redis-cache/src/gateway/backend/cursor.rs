@@ -7,17 +7,13 @@ use bytes::Bytes;
 
 use crate::gateway::{failure::Failure, frames, resp};
 
-/// The parts of a cursor, from the lowest bit. Some clients keep it in a double, which has 53 bits. Redis
-/// ignores the bits above its table's size, so a gateway of 0.3.0 can pass the whole cursor on.
+/// The parts of a cursor, from the lowest bit. Some clients keep it in a double, which has 53 bits.
 const POSITION_BITS: u32 = 28;
 const TAG_BITS: u32 = 25;
 /// The tag from `lua/cursor.lua` is shorter, because Lua prints only 14 digits of a number.
 const SHORT_TAG_BITS: u32 = 18;
-/// The `COUNT` of a scan that starts again because its cursor has no tag. A client that alternates with a gateway
-/// of 0.3.0 starts again each time, so this page should be its last.
-const UNTAGGED_COUNT: &str = "100000";
 
-/// Stands for the server with the `run_id`. It is never 0, which a cursor from a gateway of 0.3.0 has.
+/// Stands for the server with the `run_id`. It is never 0, so a cursor without a tag starts again.
 fn tag_of(run_id: &str) -> u64 {
     let [a, b, c, d, ..] = sha1_smol::Sha1::from(run_id).digest().bytes();
     u64::from(u32::from_be_bytes([a, b, c, d])) % ((1 << TAG_BITS) - 1) + 1
@@ -52,16 +48,10 @@ impl Message {
 /// A client's `command` as the server with the `run_id` must get it.
 pub(super) fn to_server(command: &Bytes, run_id: &str) -> Bytes {
     // The server rejects an invalid cursor in its own words.
-    let Some(mut message) = Message::parse(command, 2) else {
+    let Some(message) = Message::parse(command, 2) else {
         return command.clone();
     };
     let (given, tag) = (message.cursor >> POSITION_BITS, tag_of(run_id));
-    if given == 0 && message.cursor != 0 {
-        // The last `COUNT` applies.
-        message
-            .elements
-            .extend(["COUNT", UNTAGGED_COUNT].map(resp::string));
-    }
     let continues = [tag, tag % ((1 << SHORT_TAG_BITS) - 1) + 1].contains(&given);
     let position = message.cursor % (1 << POSITION_BITS);
     message.with_cursor(if continues { position } else { 0 })
@@ -113,9 +103,8 @@ mod tests {
     }
 
     #[test]
-    fn an_untagged_cursor_starts_again_with_a_large_page() {
-        let words = ["SSCAN", "7", "0", "MATCH", "*", "COUNT", UNTAGGED_COUNT];
-        assert_eq!(to_server(&command(9), "run"), resp::strings(&words));
+    fn an_untagged_cursor_starts_again() {
+        assert_eq!(to_server(&command(9), "run"), command(0));
     }
 
     #[test]
