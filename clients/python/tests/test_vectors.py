@@ -11,15 +11,12 @@ from .common import NOBODY, cases, opened
 
 
 class Vectors(unittest.TestCase):
-    def test_hashes_in_pure_python_and_by_the_package(self):
+    def test_hashes_match_the_vectors(self):
         seen = set()
         for case in cases("hashes.json"):
             key = bytes.fromhex(case["key"]) * case["times"]
-            functions = [hashes.of(case["hash"])]
-            if case["hash"] == "xxh3-64":
-                functions.append(hashes.xxh3_64_pure)
-            for function in functions:
-                self.assertEqual("%016x" % function(int(case["seed"], 16), key), case["value"], case)
+            found = hashes.of(case["hash"])(int(case["seed"], 16), key)
+            self.assertEqual("%016x" % found, case["value"], case)
             seen.add(case["hash"])
         self.assertEqual(seen, set(hashes.NAMES))
 
