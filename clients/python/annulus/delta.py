@@ -27,7 +27,7 @@ def apply(
     held: EpochRef, base: Dict[str, Any], snapshot: Snapshot, delta: Dict[str, Any]
 ) -> Dict[str, Any]:
     """The ``SnapshotBytes`` that a decoded ``Delta`` leads to from ``base``, not yet verified."""
-    start = delta["base"] or messages.EPOCH_REF.empty()
+    start = delta["base"] or {"generation": 0, "epoch": 0, "checksum": b""}
     if (start["generation"], start["epoch"], start["checksum"]) != tuple(held):
         raise Refused("base", "delta from epoch %d, held is %s" % (start["epoch"], held))
     _need(delta["format"] == base["format"], "another format than its base has")

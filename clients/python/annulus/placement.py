@@ -6,21 +6,10 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from .refused import Refused
-from .wire import Field, Malformed, Shape
+from .wire import Codec, Malformed
 
-_MAX_TOKENS = 1 << 19
-_HEADER = Shape(
-    "SnapshotHeader", {19: Field("strategy", "text"), 20: Field("token_count", "u32")}
-)
-_MEMBER = Shape(
-    "MemberSection",
-    {
-        1: Field("node_id", "text"),
-        9: Field("tokens", "u64", most=_MAX_TOKENS),
-        # Read as a list, to distinguish bucket 0 from no bucket.
-        10: Field("bucket", "u32", most=1),
-    },
-)
+_HEADER = Codec("SnapshotHeader")
+_MEMBER = Codec("MemberSection")
 
 
 class Token(NamedTuple):
@@ -57,8 +46,8 @@ def decode_placement(header: bytes, members: Sequence[bytes]) -> Placement:
             raise Refused("malformed", f"tokens of {node_id} are out of order")
         if member["tokens"]:
             tokens[node_id] = tuple(member["tokens"])
-        if member["bucket"]:
-            buckets[node_id] = member["bucket"][0]
+        if member["bucket"] is not None:
+            buckets[node_id] = member["bucket"]
     return Placement(
         fields["strategy"] or "slots",
         fields["token_count"],

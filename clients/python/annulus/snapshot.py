@@ -19,7 +19,7 @@ from . import hashes, messages, rows
 from .messages import MAX_MEMBERS, MAX_RF, MAX_SLOT_BITS, SLOTS_PER_SECTION
 from .packing import NONE, Damage, unpack
 from .refused import Refused
-from .wire import Malformed, Shape
+from .wire import Codec, Malformed
 
 FORMAT = 1
 MAX_WEIGHT = 1_000_000
@@ -237,11 +237,11 @@ def _previous(header: Dict[str, Any]) -> bytes:
     return header["previous_checksum"]
 
 
-def _section(shape: Shape, sections: Sequence[bytes], at: int) -> Dict[str, Any]:
+def _section(codec: Codec, sections: Sequence[bytes], at: int) -> Dict[str, Any]:
     if at >= len(sections):
         raise Refused("malformed", "section %d is missing" % at)
     try:
-        return shape.decode(sections[at])
+        return codec.decode(sections[at])
     except Malformed as error:
         raise Refused("malformed", "section %d: %s" % (at, error)) from None
 

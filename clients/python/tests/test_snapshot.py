@@ -65,7 +65,7 @@ class Snapshots(unittest.TestCase):
         self.assertEqual(why(bent(good, 1, member, node_id="zz")), "sense")
         self.assertEqual(why(bent(good, epoch=0)), "sense")
         self.assertEqual(why(bent(good, slot_bits=30)), "malformed")
-        self.assertEqual(why(with_section(good, 0, good["sections"][0] * 2)), "malformed")
+        self.assertEqual(why(with_section(good, 0, good["sections"][0][:-1])), "malformed")
 
 
 class Deltas(unittest.TestCase):
@@ -76,7 +76,7 @@ class Deltas(unittest.TestCase):
     def delta(self, to, **fields):
         place = dict(self.table.place._asdict())
         return {
-            **messages.DELTA.empty(), "base": place, "checksum": to["checksum"],
+            "base": place, "checksum": to["checksum"],
             "format": to["format"], "header": to["sections"][0], **fields,
         }
 

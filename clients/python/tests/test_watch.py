@@ -53,7 +53,7 @@ class Watching(unittest.TestCase):
         self.place = opened(self.first).place
         self.second = bent(self.first, epoch=8, previous_checksum=self.place.checksum)
         self.delta = {
-            **messages.DELTA.empty(), "base": self.place._asdict(), "format": 1,
+            "base": self.place._asdict(), "format": 1,
             "checksum": self.second["checksum"], "header": self.second["sections"][0],
         }
 
