@@ -12,7 +12,7 @@ import { Refused } from './refused.js';
 import { Revocations } from './revocations.js';
 import { Servers } from './servers.js';
 import { SlotKeys } from './slot-keys.js';
-import { endpointIsGood, nameIsGood } from './snapshot.js';
+import { endpointIsGood, nameIsGood } from './validation.js';
 import { HANDSHAKE_MS, Peer, openChannel, secureContext } from './tls.js';
 import { Malformed } from './wire.js';
 

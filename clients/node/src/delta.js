@@ -129,7 +129,7 @@ function target(base, snapshot, delta, header) {
   for (let at = 0; at < found.slots.length; at += SLOTS_PER_SECTION) {
     const chunk = found.slots.subarray(at, at + SLOTS_PER_SECTION);
     const packed = pack(found.flat.subarray(at * rf, (at + chunk.length) * rf));
-    sections.push(messages.TARGET_SECTION.encode({ slots: chunk, ...packed }));
+    sections.push(messages.TARGET_SECTION.encode({ slots: Array.from(chunk), ...packed }));
   }
   return sections;
 }

@@ -1,6 +1,6 @@
 /** Parses endpoint lists and warns when no endpoint works. */
 
-import { endpointIsGood } from './snapshot.js';
+import { endpointIsGood } from './validation.js';
 
 const WARN_EVERY_MS = 30_000;
 

@@ -2,21 +2,15 @@
 
 import { Refused } from './refused.js';
 import { lowerBound } from './search.js';
-import { Malformed, Shape, list, one } from './wire.js';
+import { Codec, Malformed } from './wire.js';
 
 /**
  * @typedef {import('../index.js').Placement} Placement
  * @typedef {import('../index.js').Token} Token
  */
 
-const MAX_TOKENS = 2 ** 19;
-const HEADER = new Shape('SnapshotHeader', { 19: one('strategy', 'text'), 20: one('tokenCount', 'u32') });
-const MEMBER = new Shape('MemberSection', {
-  1: one('nodeId', 'text'),
-  9: list('tokens', 'u64', MAX_TOKENS),
-  // Read as a list, to distinguish bucket 0 from no bucket.
-  10: list('bucket', 'u32', 1),
-});
+const HEADER = new Codec('SnapshotHeader');
+const MEMBER = new Codec('MemberSection');
 
 /**
  * Decodes verified sections; throws `Refused`. O(members + tokens).
@@ -29,13 +23,13 @@ export function decodePlacement(header, members) {
     const tokens = new Map();
     const buckets = new Map();
     for (const section of members) {
-      /** @type {{ nodeId: string, tokens: bigint[], bucket: number[] }} */
+      /** @type {{ nodeId: string, tokens: bigint[], bucket: number | null }} */
       const { nodeId, tokens: own, bucket } = MEMBER.decode(section);
       if (own.some((token, at) => at > 0 && token < own[at - 1])) {
         throw new Malformed(`tokens of ${nodeId} are out of order`);
       }
       if (own.length > 0) tokens.set(nodeId, Object.freeze(own));
-      if (bucket.length > 0) buckets.set(nodeId, bucket[0]);
+      if (bucket !== null) buckets.set(nodeId, bucket);
     }
     return Object.freeze({ strategy: strategy || 'slots', tokenCount, tokens, buckets });
   } catch (error) {

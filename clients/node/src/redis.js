@@ -5,7 +5,7 @@ import { needMs, needPositiveInteger, withDefaults } from './options.js';
 import { readAll } from './redis-reads.js';
 import { Ring } from './redis-ring.js';
 import { writeAll } from './redis-writes.js';
-import { endpointIsGood } from './snapshot.js';
+import { endpointIsGood } from './validation.js';
 
 export { CacheError } from './redis-errors.js';
 

@@ -4,7 +4,7 @@ import { Deadline, within } from './deadline.js';
 import { toBytes } from './keys.js';
 import { needMs, needPositiveInteger, withDefaults } from './options.js';
 import { NONE } from './packing.js';
-import { endpointIsGood, nameIsGood } from './snapshot.js';
+import { endpointIsGood, nameIsGood } from './validation.js';
 
 /** @import { CallOptions, Client, FailureKind, Key, Member, Stamp, Table, Target } from '../index.js' */
 

@@ -1,6 +1,6 @@
 /** Tracks the control plane's servers as they are replaced. */
 
-import { endpointIsGood } from './snapshot.js';
+import { endpointIsGood } from './validation.js';
 
 const MAX_LEARNED = 16;
 

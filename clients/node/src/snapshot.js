@@ -14,10 +14,11 @@ import { createHash } from 'node:crypto';
 
 import { NAMES } from './hashes/index.js';
 import * as messages from './messages.js';
-import { MAX_MEMBERS, MAX_RF, MAX_SLOT_BITS, SLOTS_PER_SECTION } from './messages.js';
+import { MAX_MEMBERS, MAX_RF, SLOTS_PER_SECTION } from './messages.js';
 import { Damage, NONE, unpack } from './packing.js';
 import { isSameRow } from './read-sets.js';
 import { Refused } from './refused.js';
+import { MAX_SLOT_BITS, endpointIsGood, nameIsGood } from './validation.js';
 import { Malformed } from './wire.js';
 
 /**
@@ -46,21 +47,6 @@ const MAX_WEIGHT = 1_000_000;
 /** A section's length and SHA-256. */
 const DIGEST_BYTES = 8 + 32;
 const DOMAIN = Buffer.from('annulus snapshot\0');
-const NAME = /^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$/;
-/** Printable ASCII, no slash in the host; digits as the servers read them, a plus sign included. */
-const ENDPOINT = /^[!-.0-~]+:\+?([0-9]+)$/;
-
-/** Whether a ring, node or zone may be called so. @param {unknown} name */
-export function nameIsGood(name) {
-  return typeof name === 'string' && NAME.test(name);
-}
-
-/** host:port with a port from 1 to 65535, at most 255 bytes. @param {unknown} endpoint */
-export function endpointIsGood(endpoint) {
-  if (typeof endpoint !== 'string' || endpoint.length > 255) return false;
-  const port = Number(ENDPOINT.exec(endpoint)?.[1] ?? 0);
-  return port >= 1 && port <= 0xffff;
-}
 
 /**
  * SHA-256 over the domain tag, the format, the number of sections, then length and SHA-256 of each.
@@ -127,7 +113,7 @@ export function openSnapshot(message, expect, base) {
 function verify(message, expect, base, sources) {
   const { format, sections } = message;
   const size = sections.reduce((sum, section) => sum + section.length, 0);
-  if (size === 0 || size > messages.MAX_MESSAGE_BYTES) {
+  if (size === 0 || size > messages.MAX_MESSAGE_BYTES || sections.length > messages.MAX_SECTIONS) {
     throw new Refused('length', `${size} bytes in ${sections.length} sections`);
   }
   const digests = digestsOf(sections, base, sources);
@@ -189,7 +175,7 @@ function need(holds, at, what) {
   if (!holds) throw new Refused('malformed', `section ${at}: ${what}`);
 }
 
-/** The message in one section. @param {import('./wire.js').Shape} shape */
+/** The message in one section. @param {import('./wire.js').Codec} shape */
 function section(shape, sections, at) {
   need(at < sections.length, at, 'is missing');
   try {

@@ -4,7 +4,8 @@ import { hashOf } from './hashes/index.js';
 import * as messages from './messages.js';
 import { withDefaults } from './options.js';
 import { NONE, pack } from './packing.js';
-import { checksum, endpointIsGood, nameIsGood } from './snapshot.js';
+import { checksum } from './snapshot.js';
+import { MAX_SLOT_BITS, endpointIsGood, nameIsGood } from './validation.js';
 
 /**
  * @import { EpochRef } from '../index.js'
@@ -39,7 +40,7 @@ function needName(name, value) {
 export function checkedOptions(options) {
   needName('ring', options.ring);
   needInteger('rf', options.rf, 1, messages.MAX_RF);
-  needInteger('slotBits', options.slotBits, 1, messages.MAX_SLOT_BITS);
+  needInteger('slotBits', options.slotBits, 1, MAX_SLOT_BITS);
   need(typeof options.hashTags === 'boolean', 'hashTags', 'a boolean', options.hashTags);
   return options;
 }

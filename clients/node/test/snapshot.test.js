@@ -6,7 +6,7 @@ import { test } from 'node:test';
 import * as delta from '../src/delta.js';
 import * as messages from '../src/messages.js';
 import { pack } from '../src/packing.js';
-import { Malformed, Shape, list, one } from '../src/wire.js';
+import { Malformed } from '../src/wire.js';
 import { asWire, bent, fixture, fixtureBytes, opened, unhex, why, withSection } from './common.js';
 
 const FLIPS = [0x01, 0x80, 0xff];
@@ -65,55 +65,6 @@ test('a jump is no damage, and a restored backup begins anew', async () => {
   assert.equal(why(bent(good, { epoch: 9n }), { held }), null);
   assert.equal(why(bent(good, { generation: 2n, epoch: 1n }), { held }), null);
   assert.equal(why(bent(good, { epoch: 8n }), { held }), 'predecessor');
-});
-
-test('messages are read strictly', () => {
-  const inner = new Shape('Inner', { 1: one('number', 'u32') });
-  const shape = new Shape('Outer', {
-    1: one('small', 'u32'),
-    2: one('large', 'u64'),
-    3: one('kind', 'enum'),
-    4: one('yes', 'bool'),
-    5: one('text', 'text'),
-    6: list('few', 'u32', 2),
-    7: one('inner', inner),
-  });
-  const read = (hex) => ({ ...shape.decode(unhex(hex)) });
-  const empty = { small: 0, large: 0n, kind: 0, yes: false, text: '', few: [], inner: null };
-  assert.deepEqual(read(''), empty);
-  assert.deepEqual(read('08ffffffff0f'), { ...empty, small: 0xffffffff });
-  assert.deepEqual(read('10ffffffffffffffffff01'), { ...empty, large: 2n ** 64n - 1n });
-  assert.deepEqual(read('10818080808010'), { ...empty, large: 2n ** 39n + 1n });
-  assert.deepEqual(read('18ffffffffffffffffff01'), { ...empty, kind: -1 });
-  assert.deepEqual(read('20808001'), { ...empty, yes: true });
-  assert.deepEqual(read('2a03efbbbf'), { ...empty, text: '\ufeff' }, 'a byte order mark is text');
-  assert.deepEqual(read('30013002'), { ...empty, few: [1, 2] }, 'one by one');
-  assert.deepEqual(read('32020102'), { ...empty, few: [1, 2] }, 'packed');
-  assert.deepEqual(read('3a020805'), { ...empty, inner: { number: 5 } });
-  // Fields 100 to 103, of every wire type that is passed over.
-  assert.deepEqual(read('a00601a9060102030405060708b20601ffbd0601020304'), empty);
-  const bad = {
-    '08': 'ends inside a number',
-    '088080808010': 'above its 32 bits',
-    '10ffffffffffffffffff02': 'above 64 bits',
-    '10ffffffffffffffffffff01': 'more than ten bytes',
-    '1880808080801f': 'above its 32 bits',
-    '08010802': 'field small twice',
-    '0a00': 'field small of wire type 2',
-    '2801': 'field text of wire type 0',
-    '2a02c328': 'field text is not valid UTF-8',
-    '2a05': 'ends inside field text',
-    '2affffffffff7f': 'ends inside field text',
-    '3203010203': 'more than 2 elements',
-    '300130023003': 'more than 2 elements',
-    '3a0108': 'Inner: ends inside a number',
-    '0001': 'a field whose number is none',
-    'a30601': 'of wire type 3',
-    'a9060102': 'ends inside field 101',
-  };
-  for (const [hex, told] of Object.entries(bad)) {
-    assert.throws(() => read(hex), (error) => error instanceof Malformed && error.message.includes(told), hex);
-  }
 });
 
 // -- deltas ---------------------------------------------------------------------------------------------

@@ -1,8 +1,7 @@
 /** Reads and validates the JSON bodies of hooks. Every failure is a `HookError` with status 400. */
 
 import { NAMES } from '../hashes/index.js';
-import { MAX_SLOT_BITS } from '../messages.js';
-import { endpointIsGood } from '../snapshot.js';
+import { MAX_SLOT_BITS, endpointIsGood } from '../validation.js';
 import { HookError } from './http.js';
 
 /**
