@@ -1,4 +1,8 @@
-/** XXH3 with 64 bits and its own seed (Yann Collet, xxHash 0.8, 2020; doc/xxhash_spec.md). */
+/**
+ * XXH3 with 64 bits and its own seed (Yann Collet, xxHash 0.8, 2020; doc/xxhash_spec.md).
+ *
+ * Not a library, because a call into a native addon or WebAssembly costs more than the lookup of a short key.
+ */
 
 import { U64, read32, swap32 } from './u64.js';
 
