@@ -287,8 +287,7 @@ impl AdminClient {
             .await
     }
 
-    /// Like [`Self::cluster_status`], but returns a summary of each ring, or no ring. A server before version 0.6.0
-    /// returns every ring in full.
+    /// Like [`Self::cluster_status`], but returns a summary of each ring, or no ring.
     ///
     /// # Errors
     /// As [`Self::cluster_status`].

@@ -431,13 +431,13 @@ pub trait RangeStore: Send + Sync + 'static {
     }
 
     /// The address at which applications reach this node's service. The agent reads it at each
-    /// handshake, and snapshots carry it from feature level 2 on. Must not block.
+    /// handshake, and snapshots carry it. Must not block.
     fn service(&self) -> Option<Endpoint> {
         None
     }
 
     /// Whether a cache keeps its entries when its host reboots. With rf 1, an automatic removal then waits
-    /// at least 30 minutes, from feature level 5 on. The agent reads it at each handshake. Must not block.
+    /// at least 30 minutes. The agent reads it at each handshake. Must not block.
     fn keeps_on_restart(&self) -> bool {
         false
     }

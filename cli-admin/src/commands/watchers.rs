@@ -108,7 +108,7 @@ struct Slow {
     open_ms: Wide,
     /// The age of the watcher's snapshot, as last reported.
     age_ms: Option<Wide>,
-    /// The time since that report. Servers of 0.5.0 and earlier omit it.
+    /// The time since that report.
     reported_ms_ago: Option<Wide>,
 }
 

@@ -1,4 +1,4 @@
-//! Revocations and the audit trail. Both need feature level 2.
+//! Revocations and the audit trail.
 
 use annulus_proto::v1;
 

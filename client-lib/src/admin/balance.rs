@@ -9,7 +9,7 @@ use super::{AdminClient, AdminError, wire};
 
 impl AdminClient {
     /// Sets the mode of a ring's load balancer. `every` is the length of a round, from 2 s to 1 h, and
-    /// `None` keeps it. Needs feature level 3.
+    /// `None` keeps it.
     ///
     /// # Errors
     /// [`AdminError::Refused`] with the name `CannotBalance` if the ring cannot move its slots safely;
@@ -24,8 +24,7 @@ impl AdminClient {
             .await
     }
 
-    /// As [`Self::set_balance`], and sets what the balancer evens out. `Unspecified` keeps that, and any other
-    /// value needs feature level 5. Servers whose [`Self::balance`] names no measure ignore it.
+    /// As [`Self::set_balance`], and sets what the balancer evens out. `Unspecified` keeps that.
     ///
     /// # Errors
     /// As [`Self::set_balance`].
@@ -50,7 +49,6 @@ impl AdminClient {
     ///
     /// # Errors
     /// [`AdminError::Refused`] if the ring is unknown, or [`AdminError::Unavailable`] without a leader.
-    /// [`AdminError::is_unsupported`] is true if the servers predate the balancer.
     pub async fn balance(&self, ring: &RingName) -> Result<v1::BalanceStatus, AdminError> {
         let request = v1::GetBalanceRequest {
             ring: ring.to_string(),

@@ -44,7 +44,7 @@ impl AdminClient {
         self.mutate(request, wire::set_owner).await
     }
 
-    /// Sets how many moves of an external ring advance at a time. Needs feature level 6.
+    /// Sets how many moves of an external ring advance at a time.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -56,7 +56,7 @@ impl AdminClient {
         self.mutate(request, wire::set_move_limit).await
     }
 
-    /// Begins to even out the owners of an external ring. Needs feature level 6.
+    /// Begins to even out the owners of an external ring.
     ///
     /// # Errors
     /// As [`Self::create_ring`].

@@ -1,4 +1,4 @@
-//! Deleting rings, forgetting nodes and changing retention. All need feature level 2.
+//! Deleting rings, forgetting nodes and changing retention.
 
 use annulus_proto::v1;
 
@@ -56,7 +56,7 @@ impl AdminClient {
         self.mutate(request, wire::set_retention).await
     }
 
-    /// Changes, adds or removes a cache ring's warm-up. Needs feature level 5.
+    /// Changes, adds or removes a cache ring's warm-up.
     ///
     /// # Errors
     /// As [`Self::create_ring`].

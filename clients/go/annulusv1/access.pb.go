@@ -37,7 +37,7 @@ type TlsStatus struct {
 	// Open plaintext connections, and calls denied since the start.
 	PlaintextConnections uint64 `protobuf:"varint,6,opt,name=plaintext_connections,json=plaintextConnections,proto3" json:"plaintext_connections,omitempty"`
 	DeniedCalls          uint64 `protobuf:"varint,7,opt,name=denied_calls,json=deniedCalls,proto3" json:"denied_calls,omitempty"`
-	// When the renewals of the chain and of the CA are overdue. Older releases send neither.
+	// When the renewals of the chain and of the CA are overdue.
 	RenewByMs   *uint64 `protobuf:"varint,8,opt,name=renew_by_ms,json=renewByMs,proto3,oneof" json:"renew_by_ms,omitempty"`
 	CaRenewByMs *uint64 `protobuf:"varint,9,opt,name=ca_renew_by_ms,json=caRenewByMs,proto3,oneof" json:"ca_renew_by_ms,omitempty"`
 	// The expiry of the intermediate that determines renew_by_ms, if one does.

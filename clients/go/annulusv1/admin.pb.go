@@ -132,7 +132,7 @@ func (Severity) EnumDescriptor() ([]byte, []int) {
 type Health int32
 
 const (
-	// Unknown: the response is from a follower, or from a server that predates the field.
+	// Unknown: the response is from a follower.
 	Health_HEALTH_UNSPECIFIED Health = 0
 	Health_HEALTH_OK          Health = 1
 	Health_HEALTH_WARNING     Health = 2
@@ -238,7 +238,7 @@ func (x *InitClusterRequest) GetFeatureLevel() uint32 {
 type InitClusterResponse struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId []byte                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// The cluster's feature level; 0 means level 1. An existing cluster keeps its level.
+	// The cluster's feature level; 0 = the highest that all the servers support. An existing cluster keeps its level.
 	FeatureLevel  uint32 `protobuf:"varint,2,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -353,8 +353,7 @@ type ClusterStatus struct {
 	Rings          []*RingStatus           `protobuf:"bytes,7,rep,name=rings,proto3" json:"rings,omitempty"`
 	LastLogIndex   uint64                  `protobuf:"varint,8,opt,name=last_log_index,json=lastLogIndex,proto3" json:"last_log_index,omitempty"`
 	// Watch streams open at the answering server.
-	Watchers uint32 `protobuf:"varint,9,opt,name=watchers,proto3" json:"watchers,omitempty"`
-	// 0 from version 0.1.0, which is at level 1.
+	Watchers     uint32 `protobuf:"varint,9,opt,name=watchers,proto3" json:"watchers,omitempty"`
 	FeatureLevel uint32 `protobuf:"varint,10,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	// Rings that nodes of this cluster hold and the servers do not know; leader only.
 	UnknownRings  []string `protobuf:"bytes,20,rep,name=unknown_rings,json=unknownRings,proto3" json:"unknown_rings,omitempty"`
@@ -494,19 +493,16 @@ type CreateRingRequest struct {
 	// How long a node may serve without the control plane. Absent = no limit, or 10 s on an exclusive ring.
 	// Other cache rings have none.
 	SafetyWindowMs *uint64 `protobuf:"varint,33,opt,name=safety_window_ms,json=safetyWindowMs,proto3,oneof" json:"safety_window_ms,omitempty"`
-	// "slots", "tokens", "rendezvous" or "jump"; empty = slots. The others need feature level 2.
-	// Version 0.1.0 ignores this field, so check ClusterStatus.feature_level first.
+	// "slots", "tokens", "rendezvous" or "jump"; empty = slots.
 	Layout string `protobuf:"bytes,34,opt,name=layout,proto3" json:"layout,omitempty"`
 	// Token rings: the tokens of a node of weight 100. Absent = 256.
 	Tokens *uint32 `protobuf:"varint,35,opt,name=tokens,proto3,oneof" json:"tokens,omitempty"`
-	// Hash only the {hash tag} of keys that have one. Needs feature level 2, and never changes.
+	// Hash only the {hash tag} of keys that have one. Never changes.
 	HashTags bool `protobuf:"varint,36,opt,name=hash_tags,json=hashTags,proto3" json:"hash_tags,omitempty"`
 	// A cache ring with rf 1 on which at most one sidecar's service serves a slot, and moves lose nothing. By
-	// default it has a warm-up of 10 minutes and a soak of 10 s. Needs feature level 3. Older servers ignore
-	// this field, but refuse a safety window on a cache ring, so set `kind` and `safety_window_ms` too.
+	// default it has a warm-up of 10 minutes and a soak of 10 s.
 	Exclusive bool `protobuf:"varint,37,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
-	// A durable ring whose members run no agent; see the Mover service. By default it has rf 1 and 2^8 slots. Needs
-	// feature level 5. Older servers ignore this field, so check ClusterStatus.feature_level first.
+	// A durable ring whose members run no agent; see the Mover service. By default it has rf 1 and 2^8 slots.
 	External bool `protobuf:"varint,38,opt,name=external,proto3" json:"external,omitempty"`
 	// With `external`: the stores already hold this ring. It starts in recovery, and publishes nothing until AdoptRing.
 	Recover       bool `protobuf:"varint,39,opt,name=recover,proto3" json:"recover,omitempty"`
@@ -1011,7 +1007,7 @@ type DrainNodeRequest struct {
 	ExpectedLayoutEpoch *uint64                `protobuf:"varint,4,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
 	// Drain gradually, in this many consecutive transitions: 2 to 100.
 	Steps *uint32 `protobuf:"varint,5,opt,name=steps,proto3,oneof" json:"steps,omitempty"`
-	// The node asks for this itself, because its process is stopping. From feature level 4, it then joins again
+	// The node asks for this itself, because its process is stopping. It then joins again
 	// after a restart, and on an exclusive ring its drain goes before other changes.
 	OnExit bool `protobuf:"varint,6,opt,name=on_exit,json=onExit,proto3" json:"on_exit,omitempty"`
 	// Cache rings: drop or evict the keys that cannot be copied, as to a full server. Without this, the change
@@ -1201,7 +1197,7 @@ type RemoveNodeRequest struct {
 	Node                string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
 	Burial              *Burial                `protobuf:"bytes,4,opt,name=burial,proto3" json:"burial,omitempty"`
 	ExpectedLayoutEpoch *uint64                `protobuf:"varint,5,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
-	// Accept that replicas will span fewer zones, if the node is the last of its zone. Needs feature level 7.
+	// Accept that replicas will span fewer zones, if the node is the last of its zone.
 	// Also accept that a cache's members delete keys which they hold but do not serve.
 	Accept        bool `protobuf:"varint,6,opt,name=accept,proto3" json:"accept,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1642,7 +1638,7 @@ type ConvertRequest struct {
 	Tokens *uint32 `protobuf:"varint,6,opt,name=tokens,proto3,oneof" json:"tokens,omitempty"`
 	// As in JoinNodeRequest. Applies only to a layout change.
 	ExpectedLayoutEpoch *uint64 `protobuf:"varint,7,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
-	// A new hash seed. Durable rings only. Needs feature level 2.
+	// A new hash seed. Durable rings only.
 	Seed *uint64 `protobuf:"varint,8,opt,name=seed,proto3,oneof" json:"seed,omitempty"`
 	// Double the slots or change the layout even if a node seems to lack the disk space for the moves.
 	IgnoreSpace bool `protobuf:"varint,9,opt,name=ignore_space,json=ignoreSpace,proto3" json:"ignore_space,omitempty"`
@@ -3277,12 +3273,12 @@ type RingStatus struct {
 	ConvertedEpoch       uint64 `protobuf:"varint,71,opt,name=converted_epoch,json=convertedEpoch,proto3" json:"converted_epoch,omitempty"`
 	// How quickly the answering server's watchers applied the newest epoch. Absent until one reports.
 	Adoption *Adoption `protobuf:"bytes,72,opt,name=adoption,proto3,oneof" json:"adoption,omitempty"`
-	// As in CreateRingRequest. Empty from version 0.1.0, which has only slots.
+	// As in CreateRingRequest.
 	Layout string  `protobuf:"bytes,73,opt,name=layout,proto3" json:"layout,omitempty"`
 	Tokens *uint32 `protobuf:"varint,74,opt,name=tokens,proto3,oneof" json:"tokens,omitempty"`
 	// Present during a chain of transitions: how many have not ended, including the running one.
 	TransitionsLeft *uint32 `protobuf:"varint,75,opt,name=transitions_left,json=transitionsLeft,proto3,oneof" json:"transitions_left,omitempty"`
-	// Failure-detection times; absent from version 0.1.0.
+	// Failure-detection times.
 	SuspectMs *uint64 `protobuf:"varint,80,opt,name=suspect_ms,json=suspectMs,proto3,oneof" json:"suspect_ms,omitempty"`
 	DownMs    *uint64 `protobuf:"varint,81,opt,name=down_ms,json=downMs,proto3,oneof" json:"down_ms,omitempty"`
 	// The number of running handover and failover batches. The field `wave` describes the oldest.
@@ -3296,26 +3292,21 @@ type RingStatus struct {
 	KeysSkew     *Skew `protobuf:"bytes,101,opt,name=keys_skew,json=keysSkew,proto3" json:"keys_skew,omitempty"`
 	BytesSkew    *Skew `protobuf:"bytes,102,opt,name=bytes_skew,json=bytesSkew,proto3" json:"bytes_skew,omitempty"`
 	RequestsSkew *Skew `protobuf:"bytes,103,opt,name=requests_skew,json=requestsSkew,proto3" json:"requests_skew,omitempty"`
-	// Slots that accept no writes. A follower estimates this from the members that are marked down. Absent
-	// from version 0.1.0.
+	// Slots that accept no writes. A follower estimates this from the members that are marked down.
 	UnavailableRanges *uint32 `protobuf:"varint,104,opt,name=unavailable_ranges,json=unavailableRanges,proto3,oneof" json:"unavailable_ranges,omitempty"`
-	// Slots with a replica that is down. Absent from version 0.1.0.
+	// Slots with a replica that is down.
 	DegradedRanges *uint32 `protobuf:"varint,105,opt,name=degraded_ranges,json=degradedRanges,proto3,oneof" json:"degraded_ranges,omitempty"`
 	// Present while a durable ring changes its hash or seed.
 	Repartition *RepartitionStatus `protobuf:"bytes,110,opt,name=repartition,proto3" json:"repartition,omitempty"`
 	// What is wrong with the ring and what it waits for, with the running step's blockers last.
 	Conditions []*Condition `protobuf:"bytes,111,rep,name=conditions,proto3" json:"conditions,omitempty"`
-	// Whether `conditions` lists every problem. False from a follower, and from a server that predates the
-	// field.
+	// Whether `conditions` lists every problem. False from a follower.
 	ConditionsKnown bool `protobuf:"varint,112,opt,name=conditions_known,json=conditionsKnown,proto3" json:"conditions_known,omitempty"`
-	// How long a member may be down before it is removed. 0 = never. Absent from a server that predates the
-	// field.
-	AutoRemoveMs *uint64 `protobuf:"varint,120,opt,name=auto_remove_ms,json=autoRemoveMs,proto3,oneof" json:"auto_remove_ms,omitempty"`
-	// Absent from a server that predates the field.
-	Projected *ProjectedRing `protobuf:"bytes,121,opt,name=projected,proto3" json:"projected,omitempty"`
-	// Absent from a server that predates the field.
-	Balance *BalanceStatus `protobuf:"bytes,122,opt,name=balance,proto3" json:"balance,omitempty"`
-	// A node's own certificate may join and drain that node. Absent below feature level 4.
+	// How long a member may be down before it is removed. 0 = never.
+	AutoRemoveMs *uint64        `protobuf:"varint,120,opt,name=auto_remove_ms,json=autoRemoveMs,proto3,oneof" json:"auto_remove_ms,omitempty"`
+	Projected    *ProjectedRing `protobuf:"bytes,121,opt,name=projected,proto3" json:"projected,omitempty"`
+	Balance      *BalanceStatus `protobuf:"bytes,122,opt,name=balance,proto3" json:"balance,omitempty"`
+	// A node's own certificate may join and drain that node.
 	SelfService *bool `protobuf:"varint,130,opt,name=self_service,json=selfService,proto3,oneof" json:"self_service,omitempty"`
 	// Each node's last loss in the past 15 minutes.
 	StateLosses []*StateLoss `protobuf:"bytes,131,rep,name=state_losses,json=stateLosses,proto3" json:"state_losses,omitempty"`
@@ -4244,7 +4235,7 @@ type Watcher struct {
 	OpenMs uint64 `protobuf:"varint,4,opt,name=open_ms,json=openMs,proto3" json:"open_ms,omitempty"`
 	// The age of the watcher's snapshot, as last reported. Absent = not reported.
 	AgeMs *uint64 `protobuf:"varint,5,opt,name=age_ms,json=ageMs,proto3,oneof" json:"age_ms,omitempty"`
-	// Time since the watcher's last report. Absent = it has sent none, or the server is version 0.5.0 or older.
+	// Time since the watcher's last report. Absent = it has sent none.
 	ReportedMsAgo *uint64 `protobuf:"varint,6,opt,name=reported_ms_ago,json=reportedMsAgo,proto3,oneof" json:"reported_ms_ago,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5349,7 +5340,7 @@ type ClusterStatus_Server struct {
 	Diverged bool `protobuf:"varint,7,opt,name=diverged,proto3" json:"diverged,omitempty"`
 	// Absent without TLS, or if the server was not reached.
 	Tls *TlsStatus `protobuf:"bytes,8,opt,name=tls,proto3" json:"tls,omitempty"`
-	// `trouble` is a status probe that timed out. Absent from a server that predates the field.
+	// `trouble` is a status probe that timed out.
 	ProbeTimedOut *bool `protobuf:"varint,9,opt,name=probe_timed_out,json=probeTimedOut,proto3,oneof" json:"probe_timed_out,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -106,7 +106,7 @@ type AdminClient interface {
 	GetUpgradeStatus(ctx context.Context, in *UpgradeStatusRequest, opts ...grpc.CallOption) (*UpgradeStatus, error)
 	// Raises the feature level once every server and agent supports it. Safe to repeat.
 	FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error)
-	// Has every server hash its state at one new log index. Needs feature level 2.
+	// Has every server hash its state at one new log index.
 	VerifyState(ctx context.Context, in *VerifyStateRequest, opts ...grpc.CallOption) (*VerifyStateResponse, error)
 	// Server changes. Repeat each call until the response says that it is done.
 	AddServer(ctx context.Context, in *AddServerRequest, opts ...grpc.CallOption) (*ServerChangeResponse, error)
@@ -116,11 +116,11 @@ type AdminClient interface {
 	TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*ServerChangeResponse, error)
 	// Streams a consistent, checksummed copy of the replicated state.
 	SaveBackup(ctx context.Context, in *SaveBackupRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BackupChunk], error)
-	// Refuses every certificate of an identity and closes its connections. Needs feature level 2.
+	// Refuses every certificate of an identity and closes its connections.
 	RevokeIdentity(ctx context.Context, in *IdentityRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	RestoreIdentity(ctx context.Context, in *IdentityRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	ListRevoked(ctx context.Context, in *ListRevokedRequest, opts ...grpc.CallOption) (*ListRevokedResponse, error)
-	// The audit trail. A caller that is limited to rings sees only those. Needs feature level 2.
+	// The audit trail. A caller that is limited to rings sees only those.
 	ListAudit(ctx context.Context, in *ListAuditRequest, opts ...grpc.CallOption) (*ListAuditResponse, error)
 	CreateRing(ctx context.Context, in *CreateRingRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	FoundRing(ctx context.Context, in *FoundRingRequest, opts ...grpc.CallOption) (*MutationResponse, error)
@@ -130,7 +130,7 @@ type AdminClient interface {
 	DrainNode(ctx context.Context, in *DrainNodeRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// Replaces a member by a registered node of the same zone, which takes exactly the member's slots.
 	// With `burial` and the member's own name, lets an empty directory replace the member's lost one instead.
-	// That needs feature level 3 and creates no change: wait for NodeStatus.ready.
+	// That creates no change: wait for NodeStatus.ready.
 	ReplaceNode(ctx context.Context, in *ReplaceNodeRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// Forcibly removes a dead member and rebuilds its data from the other replicas.
 	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*MutationResponse, error)
@@ -177,22 +177,22 @@ type AdminClient interface {
 	DiscardRetained(ctx context.Context, in *DiscardRetainedRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// Enables or disables the automatic removal of members that stay down.
 	SetAutoRemove(ctx context.Context, in *AutoRemoveRequest, opts ...grpc.CallOption) (*MutationResponse, error)
-	// Sets whether a node's own certificate may join and drain that node. Needs feature level 4.
+	// Sets whether a node's own certificate may join and drain that node.
 	SetSelfService(ctx context.Context, in *SetSelfServiceRequest, opts ...grpc.CallOption) (*MutationResponse, error)
-	// Sets the mode of a ring's load balancer. Needs feature level 3.
+	// Sets the mode of a ring's load balancer.
 	SetBalance(ctx context.Context, in *SetBalanceRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// The balancer's measurements, plan and recent rounds. A follower forwards this call to the leader.
 	GetBalance(ctx context.Context, in *GetBalanceRequest, opts ...grpc.CallOption) (*BalanceStatus, error)
-	// Changes a ring's failure-detection times. Needs feature level 2.
+	// Changes a ring's failure-detection times.
 	SetLiveness(ctx context.Context, in *SetLivenessRequest, opts ...grpc.CallOption) (*MutationResponse, error)
-	// Deletes a ring and its stored epochs. Needs feature level 2.
+	// Deletes a ring and its stored epochs.
 	DeleteRing(ctx context.Context, in *DeleteRingRequest, opts ...grpc.CallOption) (*MutationResponse, error)
-	// Drops the record of a node that is not a member. Needs feature level 2.
+	// Drops the record of a node that is not a member.
 	ForgetNode(ctx context.Context, in *ForgetNodeRequest, opts ...grpc.CallOption) (*MutationResponse, error)
-	// Changes a ring's soak or grace period. Needs feature level 2.
+	// Changes a ring's soak or grace period.
 	SetRetention(ctx context.Context, in *SetRetentionRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// Changes a cache ring's warm-up, including a running one. Adding or removing the warm-up fails with
-	// TransitionRuns during a transition. Needs feature level 5.
+	// TransitionRuns during a transition.
 	SetWarmUp(ctx context.Context, in *SetWarmUpRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// Computes and stores a plan: the result of a set of changes. Does not change the ring.
 	MakePlan(ctx context.Context, in *MakePlanRequest, opts ...grpc.CallOption) (*MutationResponse, error)
@@ -218,7 +218,7 @@ type AdminClient interface {
 	// Ends a ring's disaster recovery: publishes the newest layout under a new generation, paused and with a
 	// deletion hold.
 	AdoptRing(ctx context.Context, in *AdoptRingRequest, opts ...grpc.CallOption) (*MutationResponse, error)
-	// Declares a node of an external ring, or changes its address. This and the following need feature level 5.
+	// Declares a node of an external ring, or changes its address.
 	DeclareNode(ctx context.Context, in *DeclareNodeRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// Records that a member of an external ring is down, or up again.
 	SetAvailability(ctx context.Context, in *SetAvailabilityRequest, opts ...grpc.CallOption) (*MutationResponse, error)
@@ -226,7 +226,7 @@ type AdminClient interface {
 	SetOwner(ctx context.Context, in *SetOwnerRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// Freezes an external ring until AdoptRing brings the surveys of its members. Needs the admin role.
 	BeginRecovery(ctx context.Context, in *BeginRecoveryRequest, opts ...grpc.CallOption) (*MutationResponse, error)
-	// Sets how many moves of an external ring advance at a time. This and the following need feature level 6.
+	// Sets how many moves of an external ring advance at a time.
 	SetMoveLimit(ctx context.Context, in *SetMoveLimitRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// Begins to even out the owners of an external ring. ExternalStatus.evens_owners is set until that is done.
 	EvenOwners(ctx context.Context, in *EvenOwnersRequest, opts ...grpc.CallOption) (*MutationResponse, error)
@@ -973,7 +973,7 @@ type AdminServer interface {
 	GetUpgradeStatus(context.Context, *UpgradeStatusRequest) (*UpgradeStatus, error)
 	// Raises the feature level once every server and agent supports it. Safe to repeat.
 	FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error)
-	// Has every server hash its state at one new log index. Needs feature level 2.
+	// Has every server hash its state at one new log index.
 	VerifyState(context.Context, *VerifyStateRequest) (*VerifyStateResponse, error)
 	// Server changes. Repeat each call until the response says that it is done.
 	AddServer(context.Context, *AddServerRequest) (*ServerChangeResponse, error)
@@ -983,11 +983,11 @@ type AdminServer interface {
 	TransferLeadership(context.Context, *TransferLeadershipRequest) (*ServerChangeResponse, error)
 	// Streams a consistent, checksummed copy of the replicated state.
 	SaveBackup(*SaveBackupRequest, grpc.ServerStreamingServer[BackupChunk]) error
-	// Refuses every certificate of an identity and closes its connections. Needs feature level 2.
+	// Refuses every certificate of an identity and closes its connections.
 	RevokeIdentity(context.Context, *IdentityRequest) (*MutationResponse, error)
 	RestoreIdentity(context.Context, *IdentityRequest) (*MutationResponse, error)
 	ListRevoked(context.Context, *ListRevokedRequest) (*ListRevokedResponse, error)
-	// The audit trail. A caller that is limited to rings sees only those. Needs feature level 2.
+	// The audit trail. A caller that is limited to rings sees only those.
 	ListAudit(context.Context, *ListAuditRequest) (*ListAuditResponse, error)
 	CreateRing(context.Context, *CreateRingRequest) (*MutationResponse, error)
 	FoundRing(context.Context, *FoundRingRequest) (*MutationResponse, error)
@@ -997,7 +997,7 @@ type AdminServer interface {
 	DrainNode(context.Context, *DrainNodeRequest) (*MutationResponse, error)
 	// Replaces a member by a registered node of the same zone, which takes exactly the member's slots.
 	// With `burial` and the member's own name, lets an empty directory replace the member's lost one instead.
-	// That needs feature level 3 and creates no change: wait for NodeStatus.ready.
+	// That creates no change: wait for NodeStatus.ready.
 	ReplaceNode(context.Context, *ReplaceNodeRequest) (*MutationResponse, error)
 	// Forcibly removes a dead member and rebuilds its data from the other replicas.
 	RemoveNode(context.Context, *RemoveNodeRequest) (*MutationResponse, error)
@@ -1044,22 +1044,22 @@ type AdminServer interface {
 	DiscardRetained(context.Context, *DiscardRetainedRequest) (*MutationResponse, error)
 	// Enables or disables the automatic removal of members that stay down.
 	SetAutoRemove(context.Context, *AutoRemoveRequest) (*MutationResponse, error)
-	// Sets whether a node's own certificate may join and drain that node. Needs feature level 4.
+	// Sets whether a node's own certificate may join and drain that node.
 	SetSelfService(context.Context, *SetSelfServiceRequest) (*MutationResponse, error)
-	// Sets the mode of a ring's load balancer. Needs feature level 3.
+	// Sets the mode of a ring's load balancer.
 	SetBalance(context.Context, *SetBalanceRequest) (*MutationResponse, error)
 	// The balancer's measurements, plan and recent rounds. A follower forwards this call to the leader.
 	GetBalance(context.Context, *GetBalanceRequest) (*BalanceStatus, error)
-	// Changes a ring's failure-detection times. Needs feature level 2.
+	// Changes a ring's failure-detection times.
 	SetLiveness(context.Context, *SetLivenessRequest) (*MutationResponse, error)
-	// Deletes a ring and its stored epochs. Needs feature level 2.
+	// Deletes a ring and its stored epochs.
 	DeleteRing(context.Context, *DeleteRingRequest) (*MutationResponse, error)
-	// Drops the record of a node that is not a member. Needs feature level 2.
+	// Drops the record of a node that is not a member.
 	ForgetNode(context.Context, *ForgetNodeRequest) (*MutationResponse, error)
-	// Changes a ring's soak or grace period. Needs feature level 2.
+	// Changes a ring's soak or grace period.
 	SetRetention(context.Context, *SetRetentionRequest) (*MutationResponse, error)
 	// Changes a cache ring's warm-up, including a running one. Adding or removing the warm-up fails with
-	// TransitionRuns during a transition. Needs feature level 5.
+	// TransitionRuns during a transition.
 	SetWarmUp(context.Context, *SetWarmUpRequest) (*MutationResponse, error)
 	// Computes and stores a plan: the result of a set of changes. Does not change the ring.
 	MakePlan(context.Context, *MakePlanRequest) (*MutationResponse, error)
@@ -1085,7 +1085,7 @@ type AdminServer interface {
 	// Ends a ring's disaster recovery: publishes the newest layout under a new generation, paused and with a
 	// deletion hold.
 	AdoptRing(context.Context, *AdoptRingRequest) (*MutationResponse, error)
-	// Declares a node of an external ring, or changes its address. This and the following need feature level 5.
+	// Declares a node of an external ring, or changes its address.
 	DeclareNode(context.Context, *DeclareNodeRequest) (*MutationResponse, error)
 	// Records that a member of an external ring is down, or up again.
 	SetAvailability(context.Context, *SetAvailabilityRequest) (*MutationResponse, error)
@@ -1093,7 +1093,7 @@ type AdminServer interface {
 	SetOwner(context.Context, *SetOwnerRequest) (*MutationResponse, error)
 	// Freezes an external ring until AdoptRing brings the surveys of its members. Needs the admin role.
 	BeginRecovery(context.Context, *BeginRecoveryRequest) (*MutationResponse, error)
-	// Sets how many moves of an external ring advance at a time. This and the following need feature level 6.
+	// Sets how many moves of an external ring advance at a time.
 	SetMoveLimit(context.Context, *SetMoveLimitRequest) (*MutationResponse, error)
 	// Begins to even out the owners of an external ring. ExternalStatus.evens_owners is set until that is done.
 	EvenOwners(context.Context, *EvenOwnersRequest) (*MutationResponse, error)

@@ -136,7 +136,7 @@ type SetBalanceRequest struct {
 	Mode      BalanceMode            `protobuf:"varint,3,opt,name=mode,proto3,enum=annulus.v1.BalanceMode" json:"mode,omitempty"`
 	// The length of a round, from 2 s to 1 h. Absent = unchanged; at first, one minute.
 	EveryMs *uint64 `protobuf:"varint,4,opt,name=every_ms,json=everyMs,proto3,oneof" json:"every_ms,omitempty"`
-	// Needs feature level 5. Unspecified = unchanged; at first, requests.
+	// Unspecified = unchanged; at first, requests.
 	By            BalanceMeasure `protobuf:"varint,5,opt,name=by,proto3,enum=annulus.v1.BalanceMeasure" json:"by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -1154,9 +1154,9 @@ type AuditStoresRequest struct {
 	Findings []*AuditStoresRequest_Finding `protobuf:"bytes,3,rep,name=findings,proto3" json:"findings,omitempty"`
 	// Advice that does not make the ring unhealthy. At most 100, each of at most 1,024 printable bytes.
 	Notices []string `protobuf:"bytes,4,rep,name=notices,proto3" json:"notices,omitempty"`
-	// Independent of `token`. Repeat them every 5 s while they are current. Version 0.4.0 ignores them.
+	// Independent of `token`. Repeat them every 5 s while they are current.
 	Sizes []*StoreSize `protobuf:"bytes,5,rep,name=sizes,proto3" json:"sizes,omitempty"`
-	// Independent of `token`. Repeat them every 15 s; the leader forgets them after a minute. Version 0.5.0 ignores them.
+	// Independent of `token`. Repeat them every 15 s; the leader forgets them after a minute.
 	Probes        *StoreProbes `protobuf:"bytes,6,opt,name=probes,proto3" json:"probes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

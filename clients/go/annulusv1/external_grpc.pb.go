@@ -31,7 +31,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Hands out the tasks that move the slots of an external ring. Every server accepts every call, and followers
-// forward it to the leader. All but ListMoves need the operator role. Needs feature level 5.
+// forward it to the leader. All but ListMoves need the operator role.
 type MoverClient interface {
 	// Every move that has a task left.
 	ListMoves(ctx context.Context, in *ListMovesRequest, opts ...grpc.CallOption) (*ListMovesResponse, error)
@@ -108,7 +108,7 @@ func (c *moverClient) AuditStores(ctx context.Context, in *AuditStoresRequest, o
 // for forward compatibility.
 //
 // Hands out the tasks that move the slots of an external ring. Every server accepts every call, and followers
-// forward it to the leader. All but ListMoves need the operator role. Needs feature level 5.
+// forward it to the leader. All but ListMoves need the operator role.
 type MoverServer interface {
 	// Every move that has a task left.
 	ListMoves(context.Context, *ListMovesRequest) (*ListMovesResponse, error)

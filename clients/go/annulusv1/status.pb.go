@@ -216,7 +216,7 @@ type ChangeStatus struct {
 	About string `protobuf:"bytes,6,opt,name=about,proto3" json:"about,omitempty"`
 	// The new node of a "replace".
 	Replacement *string `protobuf:"bytes,7,opt,name=replacement,proto3,oneof" json:"replacement,omitempty"`
-	// "operator", "node" (its own exit) or "leader" (an automatic removal). Below feature level 4, never the last two.
+	// "operator", "node" (its own exit) or "leader" (an automatic removal).
 	RequestedBy string `protobuf:"bytes,8,opt,name=requested_by,json=requestedBy,proto3" json:"requested_by,omitempty"`
 	// Cache rings: the keys that the change or its rollback dropped, by reason. The reasons are "too_large", "full",
 	// "unreadable", "unordered", "untracked", "purged", "evicted" and "other". A key can count more than once.

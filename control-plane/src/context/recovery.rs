@@ -1,7 +1,7 @@
 //! What the nodes of rings in recovery have reported to this leader.
 //!
-//! Agents repeat their reports, so a new leader has them all within seconds. At feature level 1 a
-//! recovery cannot be committed, so only this in-memory record freezes the ring.
+//! Agents repeat their reports, so a new leader has them all within seconds. Until a
+//! recovery is committed, only this in-memory record freezes the ring.
 
 use std::{
     collections::BTreeMap,

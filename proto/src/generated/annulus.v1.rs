@@ -34,7 +34,7 @@ pub struct ChangeStatus {
     /// The new node of a "replace".
     #[prost(string, optional, tag = "7")]
     pub replacement: ::core::option::Option<::prost::alloc::string::String>,
-    /// "operator", "node" (its own exit) or "leader" (an automatic removal). Below feature level 4, never the last two.
+    /// "operator", "node" (its own exit) or "leader" (an automatic removal).
     #[prost(string, tag = "8")]
     pub requested_by: ::prost::alloc::string::String,
     /// Cache rings: the keys that the change or its rollback dropped, by reason. The reasons are "too_large", "full",
@@ -176,7 +176,7 @@ pub struct TlsStatus {
     pub plaintext_connections: u64,
     #[prost(uint64, tag = "7")]
     pub denied_calls: u64,
-    /// When the renewals of the chain and of the CA are overdue. Older releases send neither.
+    /// When the renewals of the chain and of the CA are overdue.
     #[prost(uint64, optional, tag = "8")]
     pub renew_by_ms: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "9")]
@@ -328,7 +328,7 @@ pub struct SetBalanceRequest {
     /// The length of a round, from 2 s to 1 h. Absent = unchanged; at first, one minute.
     #[prost(uint64, optional, tag = "4")]
     pub every_ms: ::core::option::Option<u64>,
-    /// Needs feature level 5. Unspecified = unchanged; at first, requests.
+    /// Unspecified = unchanged; at first, requests.
     #[prost(enumeration = "BalanceMeasure", tag = "5")]
     pub by: i32,
 }
@@ -1543,10 +1543,10 @@ pub struct AuditStoresRequest {
     /// Advice that does not make the ring unhealthy. At most 100, each of at most 1,024 printable bytes.
     #[prost(string, repeated, tag = "4")]
     pub notices: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Independent of `token`. Repeat them every 5 s while they are current. Version 0.4.0 ignores them.
+    /// Independent of `token`. Repeat them every 5 s while they are current.
     #[prost(message, repeated, tag = "5")]
     pub sizes: ::prost::alloc::vec::Vec<StoreSize>,
-    /// Independent of `token`. Repeat them every 15 s; the leader forgets them after a minute. Version 0.5.0 ignores them.
+    /// Independent of `token`. Repeat them every 15 s; the leader forgets them after a minute.
     #[prost(message, optional, tag = "6")]
     pub probes: ::core::option::Option<StoreProbes>,
 }
@@ -1784,7 +1784,7 @@ pub mod mover_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Hands out the tasks that move the slots of an external ring. Every server accepts every call, and followers
-    /// forward it to the leader. All but ListMoves need the operator role. Needs feature level 5.
+    /// forward it to the leader. All but ListMoves need the operator role.
     #[derive(Debug, Clone)]
     pub struct MoverClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2049,7 +2049,7 @@ pub mod mover_server {
         >;
     }
     /// Hands out the tasks that move the slots of an external ring. Every server accepts every call, and followers
-    /// forward it to the leader. All but ListMoves need the operator role. Needs feature level 5.
+    /// forward it to the leader. All but ListMoves need the operator role.
     #[derive(Debug)]
     pub struct MoverServer<T> {
         inner: Arc<T>,
@@ -3824,7 +3824,7 @@ pub mod init_cluster_request {
 pub struct InitClusterResponse {
     #[prost(bytes = "bytes", tag = "1")]
     pub cluster_id: ::prost::bytes::Bytes,
-    /// The cluster's feature level; 0 means level 1. An existing cluster keeps its level.
+    /// The cluster's feature level; 0 = the highest that all the servers support. An existing cluster keeps its level.
     #[prost(uint32, tag = "2")]
     pub feature_level: u32,
 }
@@ -3858,7 +3858,6 @@ pub struct ClusterStatus {
     /// Watch streams open at the answering server.
     #[prost(uint32, tag = "9")]
     pub watchers: u32,
-    /// 0 from version 0.1.0, which is at level 1.
     #[prost(uint32, tag = "10")]
     pub feature_level: u32,
     /// Rings that nodes of this cluster hold and the servers do not know; leader only.
@@ -3893,7 +3892,7 @@ pub mod cluster_status {
         /// Absent without TLS, or if the server was not reached.
         #[prost(message, optional, tag = "8")]
         pub tls: ::core::option::Option<super::TlsStatus>,
-        /// `trouble` is a status probe that timed out. Absent from a server that predates the field.
+        /// `trouble` is a status probe that timed out.
         #[prost(bool, optional, tag = "9")]
         pub probe_timed_out: ::core::option::Option<bool>,
     }
@@ -3938,23 +3937,20 @@ pub struct CreateRingRequest {
     /// Other cache rings have none.
     #[prost(uint64, optional, tag = "33")]
     pub safety_window_ms: ::core::option::Option<u64>,
-    /// "slots", "tokens", "rendezvous" or "jump"; empty = slots. The others need feature level 2.
-    /// Version 0.1.0 ignores this field, so check ClusterStatus.feature_level first.
+    /// "slots", "tokens", "rendezvous" or "jump"; empty = slots.
     #[prost(string, tag = "34")]
     pub layout: ::prost::alloc::string::String,
     /// Token rings: the tokens of a node of weight 100. Absent = 256.
     #[prost(uint32, optional, tag = "35")]
     pub tokens: ::core::option::Option<u32>,
-    /// Hash only the {hash tag} of keys that have one. Needs feature level 2, and never changes.
+    /// Hash only the {hash tag} of keys that have one. Never changes.
     #[prost(bool, tag = "36")]
     pub hash_tags: bool,
     /// A cache ring with rf 1 on which at most one sidecar's service serves a slot, and moves lose nothing. By
-    /// default it has a warm-up of 10 minutes and a soak of 10 s. Needs feature level 3. Older servers ignore
-    /// this field, but refuse a safety window on a cache ring, so set `kind` and `safety_window_ms` too.
+    /// default it has a warm-up of 10 minutes and a soak of 10 s.
     #[prost(bool, tag = "37")]
     pub exclusive: bool,
-    /// A durable ring whose members run no agent; see the Mover service. By default it has rf 1 and 2^8 slots. Needs
-    /// feature level 5. Older servers ignore this field, so check ClusterStatus.feature_level first.
+    /// A durable ring whose members run no agent; see the Mover service. By default it has rf 1 and 2^8 slots.
     #[prost(bool, tag = "38")]
     pub external: bool,
     /// With `external`: the stores already hold this ring. It starts in recovery, and publishes nothing until AdoptRing.
@@ -4041,7 +4037,7 @@ pub struct DrainNodeRequest {
     /// Drain gradually, in this many consecutive transitions: 2 to 100.
     #[prost(uint32, optional, tag = "5")]
     pub steps: ::core::option::Option<u32>,
-    /// The node asks for this itself, because its process is stopping. From feature level 4, it then joins again
+    /// The node asks for this itself, because its process is stopping. It then joins again
     /// after a restart, and on an exclusive ring its drain goes before other changes.
     #[prost(bool, tag = "6")]
     pub on_exit: bool,
@@ -4081,7 +4077,7 @@ pub struct RemoveNodeRequest {
     pub burial: ::core::option::Option<Burial>,
     #[prost(uint64, optional, tag = "5")]
     pub expected_layout_epoch: ::core::option::Option<u64>,
-    /// Accept that replicas will span fewer zones, if the node is the last of its zone. Needs feature level 7.
+    /// Accept that replicas will span fewer zones, if the node is the last of its zone.
     /// Also accept that a cache's members delete keys which they hold but do not serve.
     #[prost(bool, tag = "6")]
     pub accept: bool,
@@ -4173,7 +4169,7 @@ pub struct ConvertRequest {
     /// As in JoinNodeRequest. Applies only to a layout change.
     #[prost(uint64, optional, tag = "7")]
     pub expected_layout_epoch: ::core::option::Option<u64>,
-    /// A new hash seed. Durable rings only. Needs feature level 2.
+    /// A new hash seed. Durable rings only.
     #[prost(uint64, optional, tag = "8")]
     pub seed: ::core::option::Option<u64>,
     /// Double the slots or change the layout even if a node seems to lack the disk space for the moves.
@@ -4580,7 +4576,7 @@ pub struct RingStatus {
     /// How quickly the answering server's watchers applied the newest epoch. Absent until one reports.
     #[prost(message, optional, tag = "72")]
     pub adoption: ::core::option::Option<Adoption>,
-    /// As in CreateRingRequest. Empty from version 0.1.0, which has only slots.
+    /// As in CreateRingRequest.
     #[prost(string, tag = "73")]
     pub layout: ::prost::alloc::string::String,
     #[prost(uint32, optional, tag = "74")]
@@ -4588,7 +4584,7 @@ pub struct RingStatus {
     /// Present during a chain of transitions: how many have not ended, including the running one.
     #[prost(uint32, optional, tag = "75")]
     pub transitions_left: ::core::option::Option<u32>,
-    /// Failure-detection times; absent from version 0.1.0.
+    /// Failure-detection times.
     #[prost(uint64, optional, tag = "80")]
     pub suspect_ms: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "81")]
@@ -4611,11 +4607,10 @@ pub struct RingStatus {
     pub bytes_skew: ::core::option::Option<Skew>,
     #[prost(message, optional, tag = "103")]
     pub requests_skew: ::core::option::Option<Skew>,
-    /// Slots that accept no writes. A follower estimates this from the members that are marked down. Absent
-    /// from version 0.1.0.
+    /// Slots that accept no writes. A follower estimates this from the members that are marked down.
     #[prost(uint32, optional, tag = "104")]
     pub unavailable_ranges: ::core::option::Option<u32>,
-    /// Slots with a replica that is down. Absent from version 0.1.0.
+    /// Slots with a replica that is down.
     #[prost(uint32, optional, tag = "105")]
     pub degraded_ranges: ::core::option::Option<u32>,
     /// Present while a durable ring changes its hash or seed.
@@ -4624,21 +4619,17 @@ pub struct RingStatus {
     /// What is wrong with the ring and what it waits for, with the running step's blockers last.
     #[prost(message, repeated, tag = "111")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,
-    /// Whether `conditions` lists every problem. False from a follower, and from a server that predates the
-    /// field.
+    /// Whether `conditions` lists every problem. False from a follower.
     #[prost(bool, tag = "112")]
     pub conditions_known: bool,
-    /// How long a member may be down before it is removed. 0 = never. Absent from a server that predates the
-    /// field.
+    /// How long a member may be down before it is removed. 0 = never.
     #[prost(uint64, optional, tag = "120")]
     pub auto_remove_ms: ::core::option::Option<u64>,
-    /// Absent from a server that predates the field.
     #[prost(message, optional, tag = "121")]
     pub projected: ::core::option::Option<ProjectedRing>,
-    /// Absent from a server that predates the field.
     #[prost(message, optional, tag = "122")]
     pub balance: ::core::option::Option<BalanceStatus>,
-    /// A node's own certificate may join and drain that node. Absent below feature level 4.
+    /// A node's own certificate may join and drain that node.
     #[prost(bool, optional, tag = "130")]
     pub self_service: ::core::option::Option<bool>,
     /// Each node's last loss in the past 15 minutes.
@@ -4766,7 +4757,7 @@ pub struct Watcher {
     /// The age of the watcher's snapshot, as last reported. Absent = not reported.
     #[prost(uint64, optional, tag = "5")]
     pub age_ms: ::core::option::Option<u64>,
-    /// Time since the watcher's last report. Absent = it has sent none, or the server is version 0.5.0 or older.
+    /// Time since the watcher's last report. Absent = it has sent none.
     #[prost(uint64, optional, tag = "6")]
     pub reported_ms_ago: ::core::option::Option<u64>,
 }
@@ -5060,7 +5051,7 @@ impl Severity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Health {
-    /// Unknown: the response is from a follower, or from a server that predates the field.
+    /// Unknown: the response is from a follower.
     Unspecified = 0,
     Ok = 1,
     Warning = 2,
@@ -5278,7 +5269,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("annulus.v1.Admin", "FinalizeUpgrade"));
             self.inner.unary(req, path, codec).await
         }
-        /// Has every server hash its state at one new log index. Needs feature level 2.
+        /// Has every server hash its state at one new log index.
         pub async fn verify_state(
             &mut self,
             request: impl tonic::IntoRequest<super::VerifyStateRequest>,
@@ -5449,7 +5440,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("annulus.v1.Admin", "SaveBackup"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Refuses every certificate of an identity and closes its connections. Needs feature level 2.
+        /// Refuses every certificate of an identity and closes its connections.
         pub async fn revoke_identity(
             &mut self,
             request: impl tonic::IntoRequest<super::IdentityRequest>,
@@ -5522,7 +5513,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("annulus.v1.Admin", "ListRevoked"));
             self.inner.unary(req, path, codec).await
         }
-        /// The audit trail. A caller that is limited to rings sees only those. Needs feature level 2.
+        /// The audit trail. A caller that is limited to rings sees only those.
         pub async fn list_audit(
             &mut self,
             request: impl tonic::IntoRequest<super::ListAuditRequest>,
@@ -5686,7 +5677,7 @@ pub mod admin_client {
         }
         /// Replaces a member by a registered node of the same zone, which takes exactly the member's slots.
         /// With `burial` and the member's own name, lets an empty directory replace the member's lost one instead.
-        /// That needs feature level 3 and creates no change: wait for NodeStatus.ready.
+        /// That creates no change: wait for NodeStatus.ready.
         pub async fn replace_node(
             &mut self,
             request: impl tonic::IntoRequest<super::ReplaceNodeRequest>,
@@ -6252,7 +6243,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("annulus.v1.Admin", "SetAutoRemove"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sets whether a node's own certificate may join and drain that node. Needs feature level 4.
+        /// Sets whether a node's own certificate may join and drain that node.
         pub async fn set_self_service(
             &mut self,
             request: impl tonic::IntoRequest<super::SetSelfServiceRequest>,
@@ -6277,7 +6268,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("annulus.v1.Admin", "SetSelfService"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sets the mode of a ring's load balancer. Needs feature level 3.
+        /// Sets the mode of a ring's load balancer.
         pub async fn set_balance(
             &mut self,
             request: impl tonic::IntoRequest<super::SetBalanceRequest>,
@@ -6324,7 +6315,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("annulus.v1.Admin", "GetBalance"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes a ring's failure-detection times. Needs feature level 2.
+        /// Changes a ring's failure-detection times.
         pub async fn set_liveness(
             &mut self,
             request: impl tonic::IntoRequest<super::SetLivenessRequest>,
@@ -6349,7 +6340,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("annulus.v1.Admin", "SetLiveness"));
             self.inner.unary(req, path, codec).await
         }
-        /// Deletes a ring and its stored epochs. Needs feature level 2.
+        /// Deletes a ring and its stored epochs.
         pub async fn delete_ring(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteRingRequest>,
@@ -6374,7 +6365,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("annulus.v1.Admin", "DeleteRing"));
             self.inner.unary(req, path, codec).await
         }
-        /// Drops the record of a node that is not a member. Needs feature level 2.
+        /// Drops the record of a node that is not a member.
         pub async fn forget_node(
             &mut self,
             request: impl tonic::IntoRequest<super::ForgetNodeRequest>,
@@ -6399,7 +6390,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("annulus.v1.Admin", "ForgetNode"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes a ring's soak or grace period. Needs feature level 2.
+        /// Changes a ring's soak or grace period.
         pub async fn set_retention(
             &mut self,
             request: impl tonic::IntoRequest<super::SetRetentionRequest>,
@@ -6425,7 +6416,7 @@ pub mod admin_client {
             self.inner.unary(req, path, codec).await
         }
         /// Changes a cache ring's warm-up, including a running one. Adding or removing the warm-up fails with
-        /// TransitionRuns during a transition. Needs feature level 5.
+        /// TransitionRuns during a transition.
         pub async fn set_warm_up(
             &mut self,
             request: impl tonic::IntoRequest<super::SetWarmUpRequest>,
@@ -6762,7 +6753,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("annulus.v1.Admin", "AdoptRing"));
             self.inner.unary(req, path, codec).await
         }
-        /// Declares a node of an external ring, or changes its address. This and the following need feature level 5.
+        /// Declares a node of an external ring, or changes its address.
         pub async fn declare_node(
             &mut self,
             request: impl tonic::IntoRequest<super::DeclareNodeRequest>,
@@ -6861,7 +6852,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("annulus.v1.Admin", "BeginRecovery"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sets how many moves of an external ring advance at a time. This and the following need feature level 6.
+        /// Sets how many moves of an external ring advance at a time.
         pub async fn set_move_limit(
             &mut self,
             request: impl tonic::IntoRequest<super::SetMoveLimitRequest>,
@@ -6953,7 +6944,7 @@ pub mod admin_server {
             tonic::Response<super::FinalizeUpgradeResponse>,
             tonic::Status,
         >;
-        /// Has every server hash its state at one new log index. Needs feature level 2.
+        /// Has every server hash its state at one new log index.
         async fn verify_state(
             &self,
             request: tonic::Request<super::VerifyStateRequest>,
@@ -7008,7 +6999,7 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::SaveBackupRequest>,
         ) -> std::result::Result<tonic::Response<Self::SaveBackupStream>, tonic::Status>;
-        /// Refuses every certificate of an identity and closes its connections. Needs feature level 2.
+        /// Refuses every certificate of an identity and closes its connections.
         async fn revoke_identity(
             &self,
             request: tonic::Request<super::IdentityRequest>,
@@ -7030,7 +7021,7 @@ pub mod admin_server {
             tonic::Response<super::ListRevokedResponse>,
             tonic::Status,
         >;
-        /// The audit trail. A caller that is limited to rings sees only those. Needs feature level 2.
+        /// The audit trail. A caller that is limited to rings sees only those.
         async fn list_audit(
             &self,
             request: tonic::Request<super::ListAuditRequest>,
@@ -7079,7 +7070,7 @@ pub mod admin_server {
         >;
         /// Replaces a member by a registered node of the same zone, which takes exactly the member's slots.
         /// With `burial` and the member's own name, lets an empty directory replace the member's lost one instead.
-        /// That needs feature level 3 and creates no change: wait for NodeStatus.ready.
+        /// That creates no change: wait for NodeStatus.ready.
         async fn replace_node(
             &self,
             request: tonic::Request<super::ReplaceNodeRequest>,
@@ -7255,7 +7246,7 @@ pub mod admin_server {
             tonic::Response<super::MutationResponse>,
             tonic::Status,
         >;
-        /// Sets whether a node's own certificate may join and drain that node. Needs feature level 4.
+        /// Sets whether a node's own certificate may join and drain that node.
         async fn set_self_service(
             &self,
             request: tonic::Request<super::SetSelfServiceRequest>,
@@ -7263,7 +7254,7 @@ pub mod admin_server {
             tonic::Response<super::MutationResponse>,
             tonic::Status,
         >;
-        /// Sets the mode of a ring's load balancer. Needs feature level 3.
+        /// Sets the mode of a ring's load balancer.
         async fn set_balance(
             &self,
             request: tonic::Request<super::SetBalanceRequest>,
@@ -7276,7 +7267,7 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::GetBalanceRequest>,
         ) -> std::result::Result<tonic::Response<super::BalanceStatus>, tonic::Status>;
-        /// Changes a ring's failure-detection times. Needs feature level 2.
+        /// Changes a ring's failure-detection times.
         async fn set_liveness(
             &self,
             request: tonic::Request<super::SetLivenessRequest>,
@@ -7284,7 +7275,7 @@ pub mod admin_server {
             tonic::Response<super::MutationResponse>,
             tonic::Status,
         >;
-        /// Deletes a ring and its stored epochs. Needs feature level 2.
+        /// Deletes a ring and its stored epochs.
         async fn delete_ring(
             &self,
             request: tonic::Request<super::DeleteRingRequest>,
@@ -7292,7 +7283,7 @@ pub mod admin_server {
             tonic::Response<super::MutationResponse>,
             tonic::Status,
         >;
-        /// Drops the record of a node that is not a member. Needs feature level 2.
+        /// Drops the record of a node that is not a member.
         async fn forget_node(
             &self,
             request: tonic::Request<super::ForgetNodeRequest>,
@@ -7300,7 +7291,7 @@ pub mod admin_server {
             tonic::Response<super::MutationResponse>,
             tonic::Status,
         >;
-        /// Changes a ring's soak or grace period. Needs feature level 2.
+        /// Changes a ring's soak or grace period.
         async fn set_retention(
             &self,
             request: tonic::Request<super::SetRetentionRequest>,
@@ -7309,7 +7300,7 @@ pub mod admin_server {
             tonic::Status,
         >;
         /// Changes a cache ring's warm-up, including a running one. Adding or removing the warm-up fails with
-        /// TransitionRuns during a transition. Needs feature level 5.
+        /// TransitionRuns during a transition.
         async fn set_warm_up(
             &self,
             request: tonic::Request<super::SetWarmUpRequest>,
@@ -7407,7 +7398,7 @@ pub mod admin_server {
             tonic::Response<super::MutationResponse>,
             tonic::Status,
         >;
-        /// Declares a node of an external ring, or changes its address. This and the following need feature level 5.
+        /// Declares a node of an external ring, or changes its address.
         async fn declare_node(
             &self,
             request: tonic::Request<super::DeclareNodeRequest>,
@@ -7439,7 +7430,7 @@ pub mod admin_server {
             tonic::Response<super::MutationResponse>,
             tonic::Status,
         >;
-        /// Sets how many moves of an external ring advance at a time. This and the following need feature level 6.
+        /// Sets how many moves of an external ring advance at a time.
         async fn set_move_limit(
             &self,
             request: tonic::Request<super::SetMoveLimitRequest>,
@@ -10718,32 +10709,30 @@ pub struct Hello {
     /// The agent keeps the last view of this stream, and accepts deltas against it.
     #[prost(bool, tag = "11")]
     pub takes_deltas: bool,
-    /// Absent = version 0.1.0, feature level 1. An agent below the cluster's level is refused.
+    /// An agent below the cluster's level is refused.
     #[prost(message, optional, tag = "12")]
     pub build: ::core::option::Option<Build>,
-    /// Absent from version 0.1.0.
     #[prost(message, optional, tag = "13")]
     pub lineage: ::core::option::Option<Lineage>,
     /// Absent without TLS.
     #[prost(message, optional, tag = "14")]
     pub tls: ::core::option::Option<TlsStatus>,
-    /// The address at which applications reach the node's service, such as a Redis server. Ignored at feature
-    /// level 1.
+    /// The address at which applications reach the node's service, such as a Redis server.
     #[prost(string, tag = "15")]
     pub service: ::prost::alloc::string::String,
     /// Absent = healthy.
     #[prost(message, optional, tag = "16")]
     pub problem: ::core::option::Option<Problem>,
-    /// The latest sample, which `Renew` updates. Absent from older agents.
+    /// The latest sample, which `Renew` updates.
     #[prost(message, optional, tag = "17")]
     pub load: ::core::option::Option<Load>,
     /// The node can serve an exclusive ring, which refuses other nodes.
     #[prost(bool, tag = "18")]
     pub supports_exclusive: bool,
-    /// The agent answers RenewAck.tasks.
+    /// Always true. A server of 0.6.0 sends RenewAck.tasks only then.
     #[prost(bool, tag = "19")]
     pub runs_tasks: bool,
-    /// A cache node keeps its entries when its host reboots. Ignored below feature level 5.
+    /// A cache node keeps its entries when its host reboots.
     #[prost(bool, tag = "20")]
     pub keeps_on_restart: bool,
 }
@@ -10866,7 +10855,7 @@ pub struct Renew {
     /// Absent = unchanged.
     #[prost(message, optional, tag = "2")]
     pub tls: ::core::option::Option<TlsStatus>,
-    /// Absent = unchanged on this stream. Version 0.1.0 never sends it.
+    /// Absent = unchanged on this stream.
     #[prost(message, optional, tag = "3")]
     pub load: ::core::option::Option<Load>,
     /// Absent = no new sample.
@@ -11225,7 +11214,7 @@ pub struct SlotSet {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ToAgent {
-    /// On the first message, and whenever it changes. Absent from version 0.1.0.
+    /// On the first message, and whenever it changes.
     #[prost(message, optional, tag = "7")]
     pub origin: ::core::option::Option<Origin>,
     #[prost(oneof = "to_agent::Message", tags = "1, 2, 3, 4, 5, 6")]
@@ -11260,7 +11249,7 @@ pub struct Welcome {
     /// data-directory ID.
     #[prost(bool, tag = "3")]
     pub discard: bool,
-    /// The cluster's feature level; 0 means level 1. The leader closes the stream when the level rises.
+    /// The cluster's feature level. The leader closes the stream when the level rises.
     #[prost(uint32, tag = "4")]
     pub feature_level: u32,
     /// This directory replaces a member's lost one. Before it persists the incarnation, the agent must record
@@ -11414,7 +11403,7 @@ pub struct Directive {
     #[prost(message, repeated, tag = "20")]
     pub more_waves: ::prost::alloc::vec::Vec<Wave>,
     /// The newest handover batch ID. A batch up to this ID that the directive does not list is over, or does not
-    /// involve this node. 0 at feature level 1.
+    /// involve this node.
     #[prost(uint64, tag = "21")]
     pub last_wave: u64,
     /// The ring's down time; 0 = 10 s.
@@ -11429,7 +11418,7 @@ pub struct Directive {
     /// Absent from a server that ignores Report.stopping_ms.
     #[prost(message, optional, tag = "90")]
     pub restart: ::core::option::Option<RestartStatus>,
-    /// Exclusive rings from feature level 4: the process of the node's service for which its slots last began new
+    /// Exclusive rings: the process of the node's service for which its slots last began new
     /// terms, or empty.
     #[prost(string, optional, tag = "100")]
     pub service_instance: ::core::option::Option<::prost::alloc::string::String>,
@@ -11539,7 +11528,6 @@ pub struct RenewAck {
     /// Probes to run once. The leader may repeat an acknowledgment to deliver them.
     #[prost(message, repeated, tag = "3")]
     pub probes: ::prost::alloc::vec::Vec<Probe>,
-    /// Only for an agent that has set Hello.runs_tasks.
     #[prost(message, repeated, tag = "4")]
     pub tasks: ::prost::alloc::vec::Vec<TaskOrder>,
 }
@@ -11583,7 +11571,7 @@ pub struct ConfirmPermitRequest {
     /// nothing is confirmed, because such a change renumbers slots.
     #[prost(uint64, tag = "5")]
     pub converted_epoch: u64,
-    /// Nothing is confirmed for another cluster or generation. Absent from version 0.1.0.
+    /// Nothing is confirmed for another cluster or generation.
     #[prost(bytes = "bytes", optional, tag = "6")]
     pub cluster_id: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(uint64, optional, tag = "7")]
@@ -11646,7 +11634,7 @@ pub struct WitnessResponse {
     /// the owner in that term must have.
     #[prost(message, repeated, tag = "2")]
     pub newer: ::prost::alloc::vec::Vec<NewerRecord>,
-    /// The receiver's newest view. Absent if it may not pass one on, and before version 0.3.0.
+    /// The receiver's newest view. Absent if it may not pass one on.
     #[prost(message, optional, tag = "3")]
     pub view: ::core::option::Option<EpochRef>,
     /// The receiver has the caller's view and no leader, and has durably recorded that the caller may resume.
@@ -11876,7 +11864,7 @@ pub struct PeerStamp {
     pub node_id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "6")]
     pub incarnation: u64,
-    /// A node of another cluster rejects the call. Absent from version 0.1.0.
+    /// A node of another cluster rejects the call.
     #[prost(bytes = "bytes", optional, tag = "7")]
     pub cluster_id: ::core::option::Option<::prost::bytes::Bytes>,
 }
@@ -12778,7 +12766,6 @@ pub mod peer_client {
             self.inner.unary(req, path, codec).await
         }
         /// Pull, Tail, FencedTail or Digest for many slots. Each read is admitted as in its own RPC.
-        /// Version 0.1.0 returns UNIMPLEMENTED.
         pub async fn read_batch(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadBatchRequest>,
@@ -12991,7 +12978,6 @@ pub mod peer_server {
             tonic::Status,
         >;
         /// Pull, Tail, FencedTail or Digest for many slots. Each read is admitted as in its own RPC.
-        /// Version 0.1.0 returns UNIMPLEMENTED.
         async fn read_batch(
             &self,
             request: tonic::Request<super::ReadBatchRequest>,
@@ -14220,7 +14206,7 @@ pub struct AppendResponse {
     pub matched: ::core::option::Option<LogId>,
     #[prost(message, optional, tag = "3")]
     pub higher_vote: ::core::option::Option<RaftVote>,
-    /// The server implements StreamAppend. Versions up to 0.3.0 do not.
+    /// Always true. A server of 0.6.0 calls StreamAppend only then.
     #[prost(bool, tag = "4")]
     pub accepts_stream: bool,
 }

@@ -301,7 +301,7 @@ impl Store {
     }
 
     /// Opens or creates the store in `dir`. Blocks while the engine recovers. A directory of format 1 is
-    /// converted first, which copies all its data; [`downgrade`] reverses that.
+    /// converted first, which copies all its data.
     ///
     /// # Errors
     /// [`OpenError`].

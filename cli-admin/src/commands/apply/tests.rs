@@ -412,7 +412,7 @@ fn self_service_is_printed_and_compared() {
         (Some(true), true, None),
         (Some(true), false, Some(false)),
         (Some(false), true, Some(true)),
-        // Below feature level 4.
+        // An external ring has no such setting.
         (None, false, None),
         (None, true, Some(true)),
     ] {

@@ -43,7 +43,7 @@ pub(super) async fn explain(
         limit: MAX_RECORDS,
         ..Default::default()
     };
-    // Feature level 1 has no audit trail.
+    // The caller may lack the role to read the audit trail.
     let records = admin.list_audit(request).await.unwrap_or_default().records;
     let mut earlier = Vec::new();
     for node in nodes.iter().map(NodeId::as_str) {

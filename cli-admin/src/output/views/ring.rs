@@ -67,7 +67,7 @@ pub struct RingView {
     pub serve_when_isolated: bool,
     /// How long a member may serve without contact with the control plane. Unlimited if absent.
     pub safety_window_ms: Option<Wide>,
-    /// Time without a heartbeat until a member is suspect; none from a 0.1.0 server.
+    /// Time without a heartbeat until a member is suspect.
     pub suspect_ms: Option<Wide>,
     /// Time without a heartbeat until a member is down.
     pub down_ms: Option<Wide>,
@@ -105,13 +105,13 @@ pub struct RingView {
     pub short_ranges: u32,
     /// Slots that span fewer zones than possible.
     pub unspread_ranges: u32,
-    /// Slots that accept no writes. Absent from a 0.1.0 server.
+    /// Slots that accept no writes.
     pub unavailable_ranges: Option<u32>,
-    /// Slots with a replica that is down. Absent from a 0.1.0 server.
+    /// Slots with a replica that is down.
     pub degraded_ranges: Option<u32>,
     /// How uneven the load is. Leader only.
     pub skew: RingSkewView,
-    /// The load balancer. Absent from a server that predates it.
+    /// The load balancer.
     pub balance: Option<BalanceView>,
     /// The number of retained replicas.
     pub retained_copies: u32,

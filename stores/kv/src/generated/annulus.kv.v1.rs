@@ -1152,8 +1152,7 @@ pub mod export_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Reads whole slots for a backup, and restores tags. Callers need the same access as for `Kv`. Versions 0.1.0 and 0.1.1
-    /// lack this service.
+    /// Reads whole slots for a backup, and restores tags. Callers need the same access as for `Kv`.
     #[derive(Debug, Clone)]
     pub struct ExportClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1355,8 +1354,7 @@ pub mod export_server {
             tonic::Status,
         >;
     }
-    /// Reads whole slots for a backup, and restores tags. Callers need the same access as for `Kv`. Versions 0.1.0 and 0.1.1
-    /// lack this service.
+    /// Reads whole slots for a backup, and restores tags. Callers need the same access as for `Kv`.
     #[derive(Debug)]
     pub struct ExportServer<T> {
         inner: Arc<T>,
@@ -1618,7 +1616,7 @@ pub mod replica_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Replication from a slot's owner to the other replicas in its write set.
-    /// Calls carry the sender's cluster ID in the header `annulus-cluster-bin`, except from version 0.1.0.
+    /// Calls carry the sender's cluster ID in the header `annulus-cluster-bin`.
     #[derive(Debug, Clone)]
     pub struct ReplicaClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1847,7 +1845,7 @@ pub mod replica_server {
         >;
     }
     /// Replication from a slot's owner to the other replicas in its write set.
-    /// Calls carry the sender's cluster ID in the header `annulus-cluster-bin`, except from version 0.1.0.
+    /// Calls carry the sender's cluster ID in the header `annulus-cluster-bin`.
     #[derive(Debug)]
     pub struct ReplicaServer<T> {
         inner: Arc<T>,

@@ -1,6 +1,6 @@
 //! Finds and describes earlier changes and audit records.
 //!
-//! Both are bounded, and feature level 1 has no audit trail, so every lookup may find nothing.
+//! Both are bounded, so every lookup may find nothing.
 
 use std::time::{Duration, UNIX_EPOCH};
 
