@@ -181,8 +181,13 @@ mod tests {
     #[test]
     fn a_key_file_is_read_as_text() {
         let text = b"\xef\xbb\xbfa \r\nb\r \n\xff";
-        let file = read_lines(&text[..], "keys", false, MAX_FILE).expect("text");
-        assert_eq!(file.keys, [b"a", b"b", b"\xff"]);
+        let file = read_lines(&text[..text.len() - 1], "keys", false, MAX_FILE).expect("text");
+        assert_eq!(file.keys, [b"a", b"b"]);
+        let refused = read_lines(&text[..], "keys", false, MAX_FILE).expect_err("not text");
+        assert!(
+            refused.to_string().contains("line 4: invalid UTF-8"),
+            "{refused}"
+        );
     }
 
     #[test]

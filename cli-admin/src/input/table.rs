@@ -2,11 +2,11 @@
 
 use std::{
     fs::File,
-    io::{self, BufRead, BufReader},
+    io::{self, Read},
     path::Path,
 };
 
-use annulus_util::{decode_text, read_limited};
+use annulus_util::read_text;
 
 use crate::exit::{Failure, Result};
 
@@ -50,7 +50,7 @@ pub fn read<T>(
 ) -> Result<T> {
     let text = match path.to_str() {
         Some("-") => decode(io::stdin().lock()),
-        _ => File::open(path).and_then(|file| decode(BufReader::new(file))),
+        _ => File::open(path).and_then(decode),
     };
     let path = path.display();
     let text = text.map_err(|error| {
@@ -59,28 +59,16 @@ pub fn read<T>(
     parse(&text).map_err(|error| Failure::usage(format!("{path}: {error}"), hint))
 }
 
-/// Keeps the line numbers. Names and numbers are ASCII, so bytes of another encoding are in a comment or fail later.
-pub(super) fn decode(input: impl BufRead) -> io::Result<String> {
-    let bytes = read_limited(decode_text(input)?, MAX_BYTES)?;
-    let text = String::from_utf8_lossy(&bytes).replace("\r\n", "\n");
-    let plain = text.chars().filter_map(|character| match character {
-        '\r' => Some('\n'),
-        '\u{a0}' | '\u{202f}' => Some(' '),
-        '\u{2010}'..='\u{2014}' | '\u{2212}' => Some('-'),
-        '\u{feff}' | '\u{200b}' | '\u{1a}' => None,
-        other => Some(other),
-    });
-    let mut kept = String::new();
-    for line in String::from_iter(plain).lines() {
-        if !["#", "```", "sep="]
-            .iter()
-            .any(|start| line.trim_start().starts_with(start))
-        {
-            kept.push_str(line);
-        }
-        kept.push('\n');
-    }
-    Ok(kept)
+/// Empties the comment lines, and ends every line with LF.
+pub(super) fn decode(input: impl Read) -> io::Result<String> {
+    let text = read_text(input, MAX_BYTES)?;
+    let lines = text
+        .lines()
+        .map(|line| match line.trim_start().starts_with('#') {
+            true => "",
+            false => line,
+        });
+    Ok(lines.flat_map(|line| [line, "\n"]).collect())
 }
 
 /// Splits CSV with any usual delimiter, or else columns that are separated by spaces. Omits blank lines and rules.

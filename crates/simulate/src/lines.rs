@@ -56,7 +56,7 @@ impl<'a> Lines<'a> {
     /// Reads `input`, called `name` in messages. Unless `raw` is set, it may be gzipped.
     ///
     /// # Errors
-    /// [`InputError::Content`] if the input is not readable as text.
+    /// [`InputError::File`] if the input is unreadable.
     pub fn new(
         input: impl BufRead + 'a,
         name: &str,
@@ -66,14 +66,8 @@ impl<'a> Lines<'a> {
         let reader: Box<dyn BufRead> = if raw {
             Box::new(input)
         } else {
-            decompress(input)
-                .and_then(annulus_util::decode_text)
-                .map_err(|error| InputError::Content {
-                    path: name.to_owned(),
-                    line: 1,
-                    problem: error.to_string(),
-                    next: "use a text file, or pass --raw-keys if the keys are binary",
-                })?
+            let input = decompress(input).map_err(|source| file_error(Path::new(name), source))?;
+            Box::new(annulus_util::decode_text(input))
         };
         Ok(Self {
             reader,
@@ -115,7 +109,7 @@ impl<'a> Lines<'a> {
     /// The next line's number, from 1, and its bytes without the line end.
     ///
     /// # Errors
-    /// [`InputError::Damaged`] or [`InputError::LineLength`].
+    /// [`InputError::Damaged`] or [`InputError::LineLength`], and [`InputError::Content`] if it is not text.
     pub fn next_line(&mut self) -> Result<Option<(u64, &[u8])>, InputError> {
         self.line.clear();
         loop {
@@ -124,6 +118,9 @@ impl<'a> Lines<'a> {
                 Ok([]) => break,
                 Ok(buffer) => buffer,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    return Err(self.not_text(error.to_string()));
+                }
                 Err(source) => {
                     return Err(InputError::Damaged {
                         path: self.name.clone(),
@@ -154,8 +151,20 @@ impl<'a> Lines<'a> {
                 break;
             }
         }
+        if !self.raw && self.line.contains(&0) {
+            return Err(self.not_text("a NUL byte is not text".to_owned()));
+        }
         self.number += 1;
         Ok(Some((self.number, &self.line)))
+    }
+
+    fn not_text(&self, problem: String) -> InputError {
+        InputError::Content {
+            path: self.name.clone(),
+            line: self.number + 1,
+            problem,
+            next: "save the file as UTF-8, or pass --raw-keys if the keys are binary",
+        }
     }
 
     /// The next line as a key: trimmed unless in raw mode, and empty for a blank line.
@@ -176,10 +185,9 @@ impl<'a> Lines<'a> {
         }
         let is_header = |name: &str| key.eq_ignore_ascii_case(name.as_bytes());
         if number == 1
-            && (["key", "keys", "key,bytes,requests"]
+            && ["key", "keys", "key,bytes,requests"]
                 .into_iter()
                 .any(is_header)
-                || key.starts_with(b"```"))
         {
             self.progress.note(
                 &self.name,

@@ -12,6 +12,7 @@ mod number;
 mod page_cache;
 mod private;
 mod suggest;
+#[cfg(feature = "text")]
 mod text;
 
 pub use backoff::Backoff;
@@ -22,4 +23,5 @@ pub use limited::{read_file_limited, read_limited};
 pub use number::grouped;
 pub use private::{close_to_others, create_private_dir};
 pub use suggest::nearest_key;
-pub use text::{decode_text, read_toml_text, toml_text};
+#[cfg(feature = "text")]
+pub use text::{decode_text, read_text, read_toml_text, toml_text};

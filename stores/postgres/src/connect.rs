@@ -1,7 +1,7 @@
 //! Opens sessions that behave the same on every server.
 
 use std::{
-    io::{self, Read as _},
+    io,
     ops::{Deref, DerefMut},
     path::Path,
     sync::OnceLock,
@@ -276,13 +276,10 @@ pub(crate) fn password(config: &Config) -> Result<Option<String>, Error> {
 
 /// Reads a file of one line. `what` is what it should hold.
 pub(crate) fn secret(path: &Path, what: &str) -> Result<String, Error> {
-    let mut text = String::new();
-    let bytes = annulus_util::read_file_limited(path, MAX_PASSWORD_BYTES)
+    let text = std::fs::File::open(path)
+        .and_then(|file| annulus_util::read_text(file, MAX_PASSWORD_BYTES))
         .map_err(|error| Error::file(path, error))?;
-    annulus_util::decode_text(bytes.as_slice())
-        .and_then(|mut decoded| decoded.read_to_string(&mut text))
-        .map_err(|error| Error::file(path, error))?;
-    let password = text.trim_end_matches(['\r', '\n']);
+    let password = text.trim_end_matches('\n');
     if password.is_empty() || password.contains('\n') {
         return Err(Error::file(path, format!("expected one line with {what}")));
     }

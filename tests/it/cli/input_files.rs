@@ -109,7 +109,7 @@ fn warnings_and_errors_about_input_files_name_the_line_and_the_problem() {
             "kv load users --keys input",
             "a\0b\0",
             2,
-            "line 1: looks like UTF-16",
+            "line 1: a NUL byte",
         ),
     ] {
         let text = stderr(line, content, code);

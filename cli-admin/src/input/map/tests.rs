@@ -23,7 +23,7 @@ fn a_map_reads_the_same_however_it_was_saved() {
         "0-6,a,b\n7,b,a",
         "slots,nodes\r\n0-6,a b\r\n7,\"b,a\"\r\n",
         "sep=;\nShards, 2026;;\n;;\nSlots;Owner;Replica\n'0-6;a;b\n7.0;b;a\nTotal;2;\n",
-        "replica 2\tnote\treplica 1\tslot_id\nb\tbig, old\ta\t0 \u{2013} 6\na\t\tb\t7",
+        "replica 2\tnote\treplica 1\tslot_id\nb\tbig, old\ta\t0 - 6\na\t\tb\t7",
         "replicas,primary,first,last\n\"{b,a}\",a,0,6\n\"{a,b}\",b,7,7",
         "0,6,a,b\r7,7,b,a",
         "# by hand\n0-6   a  b\n\n  7   b  a\n",
