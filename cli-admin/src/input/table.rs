@@ -1,19 +1,21 @@
 //! Small tables, as people, spreadsheets and database shells write them.
 
 use std::{
+    cmp::Reverse,
     fs::File,
     io::{self, Read},
     path::Path,
 };
 
-use annulus_util::read_text;
+use annulus_util::{
+    csv::{Reader, SEPARATORS, UnterminatedQuote, is_filler},
+    read_text,
+};
 
 use crate::exit::{Failure, Result};
 
 /// Enough for the JSON dump of the largest ring.
 const MAX_BYTES: usize = 256 << 20;
-/// A later one wins a tie, because a cell may hold a list with commas.
-const DELIMITERS: [u8; 4] = *b",|;\t";
 
 /// A line that has data.
 #[derive(Debug)]
@@ -71,48 +73,56 @@ pub(super) fn decode(input: impl Read) -> io::Result<String> {
     Ok(lines.flat_map(|line| [line, "\n"]).collect())
 }
 
-/// Splits CSV with any usual delimiter, or else columns that are separated by spaces. Omits blank lines and rules.
-pub(super) fn rows(text: &str) -> Result<Vec<Row>, String> {
-    let has_data = |text: &str| text.contains(char::is_alphanumeric);
+fn has_data(text: &str) -> bool {
+    text.contains(char::is_alphanumeric)
+}
+
+/// The separator that most lines use, or a space if few use any.
+fn separator(text: &str) -> u8 {
     let unquoted: String = text.split('"').step_by(2).collect::<Vec<_>>().join("x");
     let lines: Vec<&str> = unquoted
         .lines()
         .map(str::trim)
         .filter(|line| has_data(line))
         .collect();
-    let uses = |delimiter: &u8| {
+    let uses = |separator: u8| {
         lines
             .iter()
-            .filter(|line| line.as_bytes().contains(delimiter))
+            .filter(|line| line.as_bytes().contains(&separator))
             .count()
     };
-    let best = DELIMITERS.into_iter().max_by_key(uses);
-    let delimiter = best
-        .filter(|best| 3 * uses(best) >= lines.len())
-        .unwrap_or(b' ');
-    let reader = csv::ReaderBuilder::new()
-        .delimiter(delimiter)
-        .has_headers(false)
-        .flexible(true)
-        .from_reader(text.as_bytes());
-    let mut rows = Vec::new();
-    for record in reader.into_records() {
-        let record = record.map_err(|error| error.to_string())?;
-        // A record's position is before the blank lines that precede it.
-        let line = record.position().map_or(0, |start| {
-            let rest = text.as_bytes().iter().skip(start.byte() as usize);
-            start.line() as u32 + rest.take_while(|byte| **byte == b'\n').count() as u32
-        });
-        // Spreadsheets keep a range from becoming a date as '1-5 or ="1-5".
-        let cells = record
-            .iter()
-            .map(|cell| cell.trim().trim_matches(['"', '\'', '=']).to_owned());
-        let cells: Vec<String> = cells
-            .filter(|cell| delimiter != b' ' || !cell.is_empty())
+    // A comma loses a tie, because a cell may hold a list with commas.
+    let best = SEPARATORS
+        .into_iter()
+        .min_by_key(|separator| (Reverse(uses(*separator)), *separator == b','));
+    best.filter(|best| 3 * uses(*best) >= lines.len())
+        .unwrap_or(b' ')
+}
+
+/// Splits CSV with any usual separator, or else columns that are separated by spaces. Omits blank lines and rules.
+pub(super) fn rows(text: &str) -> Result<Vec<Row>, String> {
+    let separator = separator(text);
+    let mut reader = Reader::new(separator, true, false);
+    let text = format!("{text}\n");
+    let (mut rest, mut line, mut rows) = (text.as_bytes(), 1, Vec::new());
+    while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
+        if is_filler(&rest[..end]) {
+            (rest, line) = (&rest[end + 1..], line + 1);
+            continue;
+        }
+        let after = reader
+            .read(rest)
+            .map_err(|UnterminatedQuote| format!("line {line}: unterminated quote"))?;
+        let cells: Vec<String> = (0..reader.cell_count())
+            .map(|at| String::from_utf8_lossy(reader.cell(at)).trim().to_owned())
+            .filter(|cell| separator != b' ' || !cell.is_empty())
             .collect();
         if cells.iter().any(|cell| has_data(cell)) {
             rows.push(Row { line, cells });
         }
+        let record = &rest[..rest.len() - after.len()];
+        line += record.iter().filter(|byte| **byte == b'\n').count() as u32;
+        rest = after;
     }
     Ok(rows)
 }

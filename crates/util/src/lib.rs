@@ -3,6 +3,8 @@
 mod backoff;
 mod checksum;
 pub mod clock;
+#[cfg(feature = "text")]
+pub mod csv;
 mod file;
 pub mod hints;
 mod host;

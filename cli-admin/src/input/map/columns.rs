@@ -101,9 +101,9 @@ impl Columns {
 pub(super) fn rows(text: &str) -> Result<Vec<slot_map::Row>, String> {
     let all = table::rows(text)?;
     let header = (all.iter().enumerate()).find_map(|(at, row)| Some((at, Columns::named(row)?)));
-    // A negative number is a wrong slot, and must not be skipped.
+    // A number behind a sign or a quote may be a wrong slot, and must not be skipped.
     let is_title = |row: &&Row| {
-        let unsigned = first_cell(row).strip_prefix('-').unwrap_or(first_cell(row));
+        let unsigned = first_cell(row).trim_start_matches(['-', '\'', '=', '"']);
         !unsigned.starts_with(|first: char| first.is_ascii_digit())
     };
     let start =

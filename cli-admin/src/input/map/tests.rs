@@ -58,6 +58,8 @@ fn an_unreadable_or_ambiguous_map_is_refused_with_its_line() {
         ),
         ("0,a\n1.000,b", "line 2: expected slots"),
         ("0,a\n-1,b", "line 2: expected slots"),
+        ("=\"0-1\",a\n2,b", "line 1: expected slots"),
+        ("0,a,\"b\n1,b,a\n2,a,b", "line 1: unterminated quote"),
         ("0,a\n1,", "line 2: slots \"1\" have no node"),
         (
             "slot,owner,replica\n0,,b c",

@@ -1,20 +1,11 @@
 //! Detects a trace's separator and header, and splits its lines.
 
-use std::{borrow::Cow, ops::Range};
+use std::borrow::Cow;
 
-use csv_core::ReadFieldResult;
+use annulus_util::csv::{Reader, SEPARATORS, UnterminatedQuote};
 
 use super::{NAMES, number};
 use crate::InputError;
-
-/// Separators in order of preference, and whether quotes are special. In plain TSV they are data.
-const DIALECTS: [(u8, bool); 5] = [
-    (b'\t', false),
-    (b'\t', true),
-    (b',', true),
-    (b';', true),
-    (b'|', true),
-];
 
 /// One data line.
 pub(super) struct Row<'a> {
@@ -25,25 +16,17 @@ pub(super) struct Row<'a> {
     pub values: [u64; 2],
 }
 
-struct Field {
-    range: Range<usize>,
-    quoted: bool,
-}
-
 /// How a trace's lines are split, and where its three columns are.
 pub(super) struct Columns<'a> {
     path: &'a str,
     raw: bool,
-    quoting: bool,
-    reader: csv_core::Reader,
+    reader: Reader,
     /// The position of the key.
     key_at: usize,
     /// The positions of bytes and requests. A request log lacks the second, and may lack both.
     values_at: [Option<usize>; 2],
     count: usize,
     input: Vec<u8>,
-    output: Vec<u8>,
-    fields: Vec<Field>,
 }
 
 impl<'a> Columns<'a> {
@@ -51,17 +34,11 @@ impl<'a> Columns<'a> {
         Self {
             path,
             raw,
-            quoting,
-            reader: csv_core::ReaderBuilder::new()
-                .delimiter(delimiter)
-                .quoting(quoting)
-                .build(),
+            reader: Reader::new(delimiter, quoting, raw),
             key_at: 0,
             values_at: [Some(1), Some(2)],
             count: 3,
             input: Vec::new(),
-            output: Vec::new(),
-            fields: Vec::new(),
         }
     }
 
@@ -76,8 +53,7 @@ impl<'a> Columns<'a> {
 
     /// Whether `text` has no separator or inner space, so that it can only be one column.
     pub fn is_bare_key(text: &[u8]) -> bool {
-        let separates =
-            |byte: &u8| *byte == b' ' || DIALECTS.iter().any(|(delimiter, _)| delimiter == byte);
+        let separates = |byte: &u8| *byte == b' ' || SEPARATORS.contains(byte);
         !text.trim_ascii().iter().any(separates)
     }
 
@@ -100,7 +76,9 @@ impl<'a> Columns<'a> {
         raw: bool,
     ) -> Result<(Self, bool), InputError> {
         let mut errors = Vec::new();
-        for (delimiter, quoting) in DIALECTS {
+        // In plain TSV, quotes are data.
+        let quoted = SEPARATORS.map(|separator| (separator, true));
+        for (delimiter, quoting) in [(b'\t', false)].into_iter().chain(quoted) {
             let mut columns = Self::new(path, raw, delimiter, quoting);
             let Err(error) = columns.parse(text, line) else {
                 return Ok((columns, false));
@@ -108,7 +86,7 @@ impl<'a> Columns<'a> {
             match columns.read_header(line) {
                 Ok(true) if columns.count == 1 => return Ok((Self::keys_only(path, raw), true)),
                 Ok(true) => return Ok((columns, true)),
-                other => errors.push((columns.fields.len(), other.err().unwrap_or(error))),
+                other => errors.push((columns.reader.cell_count(), other.err().unwrap_or(error))),
             }
         }
         let best = errors.into_iter().max_by_key(|(count, error)| {
@@ -119,7 +97,7 @@ impl<'a> Columns<'a> {
 
     /// Uses the most recently split line as the header if it names a known column. Returns whether it did.
     fn read_header(&mut self, line: u64) -> Result<bool, InputError> {
-        let names: Vec<_> = (0..self.fields.len())
+        let names: Vec<_> = (0..self.reader.cell_count())
             .map(|at| self.text(at).trim().to_lowercase())
             .collect();
         if !names.iter().any(|name| NAMES.contains(&name.as_str())) {
@@ -154,7 +132,7 @@ impl<'a> Columns<'a> {
 
     pub fn parse(&mut self, text: &[u8], line: u64) -> Result<Row<'_>, InputError> {
         self.split(text, line)?;
-        let found = self.fields.len();
+        let found = self.reader.cell_count();
         if found < self.count || (self.count..found).any(|at| !self.text(at).trim().is_empty()) {
             let expected = match self.count {
                 1 => "1: the key".to_owned(),
@@ -173,13 +151,7 @@ impl<'a> Columns<'a> {
             bytes_at.map_or(Ok(0), |at| self.number(at, "bytes", line))?,
             requests_at.map_or(Ok(1), |at| self.number(at, "requests", line))?,
         ];
-        let field = &self.fields[self.key_at];
-        let whole = &self.output[field.range.clone()];
-        let key = if self.raw || field.quoted {
-            whole
-        } else {
-            whole.trim_ascii()
-        };
+        let key = self.reader.cell(self.key_at);
         if key.is_empty() {
             return Err(InputError::EmptyKey {
                 path: self.path.to_owned(),
@@ -188,7 +160,7 @@ impl<'a> Columns<'a> {
         }
         Ok(Row {
             key,
-            trimmed: key.len() < whole.len(),
+            trimmed: self.reader.is_trimmed(self.key_at),
             values,
         })
     }
@@ -219,46 +191,18 @@ impl<'a> Columns<'a> {
     }
 
     fn text(&self, at: usize) -> Cow<'_, str> {
-        String::from_utf8_lossy(&self.output[self.fields[at].range.clone()])
+        String::from_utf8_lossy(self.reader.cell(at))
     }
 
     fn split(&mut self, text: &[u8], line: u64) -> Result<(), InputError> {
-        self.reader.reset();
-        self.fields.clear();
         text.clone_into(&mut self.input);
         self.input.push(b'\n');
-        self.output.resize(self.input.len() + 1, 0);
-        let (mut input, mut start) = (&self.input[..], 0);
-        loop {
-            // The parser treats spaces outside the quotes as data, so they are removed here.
-            let padding = input.iter().take_while(|byte| **byte == b' ').count();
-            let quoted = self.quoting && !self.raw && input.get(padding) == Some(&b'"');
-            if quoted {
-                input = &input[padding..];
-            }
-            let (result, read, mut written) =
-                self.reader.read_field(input, &mut self.output[start..]);
-            let ReadFieldResult::Field { record_end } = result else {
-                return Err(InputError::Quote {
-                    path: self.path.to_owned(),
-                    line,
-                });
-            };
-            if quoted {
-                written -= input[..read - 1]
-                    .iter()
-                    .rev()
-                    .take_while(|byte| **byte == b' ')
-                    .count();
-            }
-            self.fields.push(Field {
-                range: start..start + written,
-                quoted,
-            });
-            if record_end {
-                return Ok(());
-            }
-            (input, start) = (&input[read..], start + written);
+        match self.reader.read(&self.input) {
+            Ok(_) => Ok(()),
+            Err(UnterminatedQuote) => Err(InputError::Quote {
+                path: self.path.to_owned(),
+                line,
+            }),
         }
     }
 }

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use annulus_util::csv::is_filler;
+
 use super::columns::{Columns, Row};
 use crate::{
     InputError,
@@ -153,15 +155,6 @@ fn find_start<'a>(
         .into_iter()
         .min_by_key(|error| !matches!(error, InputError::Header { .. }))
         .map_or(Ok(None), Err)
-}
-
-/// Matches blank and separator-only rows, Markdown code fences and Excel's `sep=` line.
-fn is_filler(text: &[u8]) -> bool {
-    text.iter().all(|byte| b" \t\r,;|\"".contains(byte))
-        || text
-            .strip_prefix(b"```")
-            .is_some_and(|rest| rest.iter().all(u8::is_ascii_alphabetic))
-        || matches!(text.strip_prefix(b"sep="), Some([_]))
 }
 
 /// Running column sums, used to recognize a totals row.

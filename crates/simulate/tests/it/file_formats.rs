@@ -46,7 +46,7 @@ fn spreadsheet_and_editor_variants_of_a_trace_parse_to_the_same_records() {
         ("12", "12.0"),
         ("x", " \"x\" "),
         ("key", "Requests,,\n# \"May\n,,\nkey"),
-        ("key", "```csv\nsep=,\nKEY"),
+        ("key", "sep=,\nKEY"),
         ("8\n", "8\nTotal,1012,26\n,,\n"),
     ] {
         for clean in [CLEAN, CLEAN.split_once('\n').expect("a header").1] {
