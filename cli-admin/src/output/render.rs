@@ -11,6 +11,7 @@ use std::{
 
 pub use annulus_cli_base::output::Output;
 pub use annulus_util::grouped;
+use bytesize::ByteSize;
 use comfy_table::{ContentArrangement, Table, presets};
 use indicatif::ProgressStyle;
 use serde::{Serialize, Serializer};
@@ -206,23 +207,10 @@ pub fn span(ms: u64) -> String {
     }
 }
 
-/// Formats a byte count in binary units, rounded down to about three digits.
+/// Formats a byte count in binary units.
 #[must_use]
 pub fn size(bytes: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let mut unit = 0;
-    let mut scale: u64 = 1;
-    while unit + 1 < UNITS.len() && bytes / scale >= 1024 {
-        scale *= 1024;
-        unit += 1;
-    }
-    let whole = bytes / scale;
-    let tenth = u128::from(bytes % scale) * 10 / u128::from(scale);
-    if unit == 0 || whole >= 100 {
-        format!("{whole} {}", UNITS[unit])
-    } else {
-        format!("{whole}.{tenth} {}", UNITS[unit])
-    }
+    ByteSize(bytes).to_string()
 }
 
 /// Formats the time since a Unix timestamp in ms. Clock skew between machines affects the result.
@@ -267,8 +255,8 @@ mod tests {
         assert_eq!(size(0), "0 B");
         assert_eq!(size(1_023), "1023 B");
         assert_eq!(size(1_024), "1.0 KiB");
-        assert_eq!(size(203 << 30), "203 GiB");
-        assert_eq!(size(u64::MAX), "15.9 EiB");
+        assert_eq!(size(203 << 30), "203.0 GiB");
+        assert_eq!(size(u64::MAX), "16.0 EiB");
     }
 
     #[test]

@@ -19,6 +19,7 @@ use annulus_simulate::{
     table::{self, Report},
     text, trace,
 };
+use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 
@@ -453,7 +454,7 @@ fn generate(args: &TraceArgs) -> Result {
         "wrote {}: {} keys, {}, {} requests",
         args.out.display(),
         text::grouped(totals.keys),
-        text::bytes(totals.bytes as f64),
+        ByteSize(totals.bytes),
         text::grouped(totals.requests)
     );
     Ok(())

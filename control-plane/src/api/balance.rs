@@ -5,10 +5,10 @@ use annulus_membership::{
     Held, Reports, RingState,
     balance::{Measure, Mode, Round, Transfer},
     loads::{Activity, EVEN_PERMILLE, LoadReport, Loads, PLAN_HOLD_MS, Sizes, Wait},
-    plan::space::Size,
 };
 use annulus_proto::v1;
 use annulus_ring::{Epoch, Handle, RingName, Slot};
+use bytesize::ByteSize;
 
 /// Decodes a sample, and bounds its size.
 pub(super) fn report(load: v1::SlotLoad) -> LoadReport {
@@ -113,9 +113,9 @@ fn store_limit(ring: &RingState, slot_bytes: &[u64], plan: Option<&Plan>) -> Str
         (bytes > share).then(|| {
             format!(
                 "slot {slot} alone has {}, and the share of {} is {}; a slot cannot be split, so raise that node's weight",
-                Size(bytes),
+                ByteSize(bytes),
                 owner.node_id,
-                Size(share)
+                ByteSize(share)
             )
         })
     });

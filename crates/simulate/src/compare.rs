@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use annulus_ring::{List, Strategy};
+use bytesize::ByteSize;
 use serde::Serialize;
 
 use crate::{
@@ -15,7 +16,7 @@ use crate::{
     measure::{self, Balance, Load, Movement},
     progress::Progress,
     table::{Report, Table},
-    text::{bytes, grouped, percent, ratio},
+    text::{grouped, percent, ratio},
 };
 
 /// The token counts, per unit of weight, of the compared token rings.
@@ -266,7 +267,7 @@ impl Report for Comparison {
             self.nodes,
             self.source,
             grouped(totals.keys),
-            bytes(totals.bytes as f64),
+            ByteSize(totals.bytes),
             grouped(totals.requests)
         );
         let mut header = vec![
@@ -304,7 +305,7 @@ impl Report for Comparison {
                 ratio(layout.leave_over_least),
                 yes(layout.weights),
                 yes(layout.zones),
-                bytes(layout.snapshot_bytes_estimate as f64),
+                ByteSize(layout.snapshot_bytes_estimate).to_string(),
             ];
             if let Some(ns) = layout.lookup_ns {
                 cells.push(format!("{ns:.1}"));

@@ -353,7 +353,7 @@ mod tests {
         for part in [
             "plan 3 of ring users: join x",
             "open, on layout epoch 9007199254740993",
-            "copies      8 replica(s) for 5 changed slot(s), about 15.9 EiB and 50 keys",
+            "copies      8 replica(s) for 5 changed slot(s), about 16.0 EiB and 50 keys",
             "at least 1 min 1 s of copying, then a soak of 1.0 s",
             "a     x   5      5.0 MiB  50    across",
             "0.00 % -> 10.41 %",

@@ -19,9 +19,10 @@ export const time = optional((ms) => timestamp.format(ms));
 /** Uses the same units and rounding as the CLI. */
 export const bytes = optional((value) => {
   const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB', 'EiB'];
-  const power = Math.floor(Math.log2(Math.max(value, 1)) / 10);
-  const scaled = Math.floor((value * 10) / 1024 ** power) / 10;
-  return `${power === 0 || scaled >= 100 ? Math.floor(scaled) : scaled.toFixed(1)} ${units[power]}`;
+  if (value < 1024) return `${Math.floor(value)} B`;
+  const tenths = units.map((_, power) => Math.round((value * 10) / 1024 ** power));
+  const power = tenths.findIndex((count, at) => at > 0 && count < 10240);
+  return `${(tenths[power] / 10).toFixed(1)} ${units[power]}`;
 });
 
 export const duration = optional((ms) => {

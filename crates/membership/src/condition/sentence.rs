@@ -3,13 +3,14 @@
 use std::fmt::{self, Display, Formatter};
 
 use annulus_ring::NodeId;
+use bytesize::ByteSize;
 
 use super::{
     Condition, Detail, Heartbeat,
     detail::{HandoverDelay, OtherCopies},
 };
 use crate::{
-    health::{fleet::OutageCause, space::Size},
+    health::fleet::OutageCause,
     model::{CONVERSION_BUDGET_MS, ChangeId},
     reconcile::steps::Missing,
     rules::evidence::Proof,
@@ -51,7 +52,7 @@ impl Display for Condition {
                 f,
                 "{node} has a full disk ({} free): it serves reads, but stores no new data until you \
                  free up space or delete records",
-                Size(*free_bytes)
+                ByteSize(*free_bytes)
             ),
             Detail::StoreReset { message, .. } => write!(f, "{node}: {message}"),
             Detail::DiskLow {
@@ -60,8 +61,8 @@ impl Display for Condition {
             } => write!(
                 f,
                 "{node} is low on disk space ({} free): it accepts no copies until {} are free",
-                Size(*free_bytes),
-                Size(*reserve_bytes)
+                ByteSize(*free_bytes),
+                ByteSize(*reserve_bytes)
             ),
             Detail::StoreBusy => write!(
                 f,

@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, fmt};
 
 use annulus_ring::{Handle, Member, MemberState, NodeId, Slot, SlotChange, Step};
+use bytesize::ByteSize;
 
 use crate::{
     model::{Change, ChangeId, ForcedRemoval, RingCommand, RingState, SLOT_BITS, plan::Holder},
@@ -41,7 +42,7 @@ impl Shortage {
     /// The sentence for a store of an external ring.
     #[must_use]
     pub fn beyond_capacity(&self) -> String {
-        let (node, incoming, room) = (&self.node, Size(self.incoming), Size(self.room));
+        let (node, incoming, room) = (&self.node, ByteSize(self.incoming), ByteSize(self.room));
         format!(
             "{node} would receive about {incoming}, but its declared capacity leaves room for {room}"
         )
@@ -50,7 +51,7 @@ impl Shortage {
     /// The warning for a cache node whose `room` is memory.
     #[must_use]
     pub fn memory_warning(&self) -> String {
-        let (node, room) = (&self.node, Size(self.room));
+        let (node, room) = (&self.node, ByteSize(self.room));
         format!(
             "{node} has {room} of memory left for incoming keys, so the change is likely to drop or \
              evict some; raise its memory limit, or add nodes first"
@@ -60,28 +61,11 @@ impl Shortage {
 
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (node, incoming, room) = (&self.node, Size(self.incoming), Size(self.room));
+        let (node, incoming, room) = (&self.node, ByteSize(self.incoming), ByteSize(self.room));
         write!(
             f,
             "{node} would receive about {incoming}, but has room for {room} above its disk reserve"
         )
-    }
-}
-
-/// Displays bytes in a binary unit.
-#[derive(Clone, Copy, Debug)]
-pub struct Size(pub u64);
-
-impl fmt::Display for Size {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
-        match units.into_iter().find(|(_, bits)| self.0 >> *bits > 0) {
-            Some((unit, bits)) => {
-                let tenths = (u128::from(self.0) * 10) >> bits;
-                write!(f, "{}.{} {unit}", tenths / 10, tenths % 10)
-            }
-            None => write!(f, "{} B", self.0),
-        }
     }
 }
 
@@ -355,7 +339,7 @@ impl Disks {
                 };
                 format!(
                     "{node} will receive about {}; its room was not checked, because {cause}",
-                    Size(*bytes)
+                    ByteSize(*bytes)
                 )
             });
         notes.collect()

@@ -1,8 +1,9 @@
 //! What an operator should know before a plan is committed.
 
 use annulus_ring::NodeId;
+use bytesize::ByteSize;
 
-use super::{Base, Facts, Outlook, Plan, space::Size};
+use super::{Base, Facts, Outlook, Plan};
 use crate::{
     model::RingState,
     reconcile::steps,
@@ -127,8 +128,8 @@ fn capacities(outlook: &Outlook, warnings: &mut Vec<String>) {
         warnings.push(format!(
             "{} will receive about {}, and its declared capacity leaves room for {}; raise it, or the commit is refused",
             node.node,
-            Size(node.gained_estimate.unwrap_or_default().bytes),
-            Size(node.free_bytes.unwrap_or(0))
+            ByteSize(node.gained_estimate.unwrap_or_default().bytes),
+            ByteSize(node.free_bytes.unwrap_or(0))
         ));
     }
 }
@@ -139,8 +140,8 @@ fn disks(outlook: &Outlook, ring: &RingState, warnings: &mut Vec<String>) {
             "{} has too little disk space: it will receive about {} and has {} free, including its \
              reserve; free up space, or the commit is refused",
             node.node,
-            Size(node.gained_estimate.unwrap_or_default().bytes),
-            Size(node.free_bytes.unwrap_or(0))
+            ByteSize(node.gained_estimate.unwrap_or_default().bytes),
+            ByteSize(node.free_bytes.unwrap_or(0))
         ));
     }
     let unseen: Vec<&NodeId> = outlook

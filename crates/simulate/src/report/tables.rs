@@ -2,12 +2,14 @@
 
 use std::path::Path;
 
+use bytesize::ByteSize;
+
 use super::{FailureImpact, Share, Simulation};
 use crate::{
     InputError, chart,
     measure::Balance,
     table::{Report, Table},
-    text::{bytes, grouped, percent, ratio},
+    text::{grouped, percent, ratio},
 };
 
 /// The maximum number of nodes in the text table. JSON and CSV list all nodes.
@@ -49,7 +51,7 @@ impl Simulation {
             "{}: {} keys, {}, {} requests",
             run.source,
             grouped(totals.keys),
-            bytes(totals.bytes as f64),
+            ByteSize(totals.bytes),
             grouped(totals.requests)
         ));
         if totals.repeated > 0 {
@@ -70,7 +72,7 @@ impl Simulation {
                 grouped(crate::keys::MAX_REMEMBERED as u64)
             ));
         }
-        let snapshot = bytes(run.snapshot_bytes_estimate as f64);
+        let snapshot = ByteSize(run.snapshot_bytes_estimate).to_string();
         let mut note = format!("snapshot about {snapshot} (estimated)");
         if let Some(ns) = run.lookup_ns {
             note += &format!("; lookup {ns:.1} ns including hashing");
@@ -100,17 +102,17 @@ impl Simulation {
                 percent(event.keys),
                 percent(event.least),
                 ratio(event.over_least),
-                bytes(event.bytes as f64),
+                ByteSize(event.bytes).to_string(),
             ];
             if replicas {
                 cells.extend([
                     format!("{:.4}", event.copies),
                     format!("{:.4}", event.least_copies),
                     ratio(event.copies_over_least),
-                    bytes(event.copied_bytes as f64),
+                    ByteSize(event.copied_bytes).to_string(),
                 ]);
             }
-            cells.push(bytes(event.delta_bytes_estimate as f64));
+            cells.push(ByteSize(event.delta_bytes_estimate).to_string());
             cells.push(format!("{:.3}", event.max_over_mean));
             table.row(cells);
         }
@@ -199,7 +201,7 @@ impl Simulation {
                 name,
                 percent(loss.requests),
                 percent(loss.gone_keys),
-                bytes(loss.gone_bytes as f64),
+                ByteSize(loss.gone_bytes).to_string(),
                 percent(loss.unwritable_keys),
                 ratio(loss.busiest_survivor),
             ]);
@@ -286,7 +288,7 @@ impl Simulation {
                 format!("{:.3}", point.keys.max_over_mean),
                 percent(point.keys.cv),
                 format!("{:.3}", point.requests_max_over_mean),
-                bytes(point.snapshot_bytes_estimate as f64),
+                ByteSize(point.snapshot_bytes_estimate).to_string(),
             ]);
         }
         if self.run.live {
@@ -362,8 +364,8 @@ impl Simulation {
                 ratio(share.after),
                 percent(share.owned_keys),
                 percent(share.requests),
-                bytes(share.owned_bytes as f64),
-                bytes(share.held_bytes as f64),
+                ByteSize(share.owned_bytes).to_string(),
+                ByteSize(share.held_bytes).to_string(),
             ]);
         }
         table
