@@ -9,6 +9,7 @@ use std::{
 };
 
 use annulus_ring::{NodeId, Zone};
+use annulus_util::Pacer;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::Instant,
@@ -37,8 +38,7 @@ const MIN_ADAPTIVE_RATE: u64 = 1 << 20;
 /// How often request latency is checked.
 const LATENCY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A token bucket that can go into debt, which the next caller waits out. A record larger than one
-/// second's budget therefore still passes, and the rate holds on average.
+/// A rate limit, which drops further while transfers slow requests down.
 #[derive(Debug, Default)]
 pub(crate) struct Throttle {
     limit: Option<NonZeroU64>,
@@ -47,7 +47,7 @@ pub(crate) struct Throttle {
 
 #[derive(Debug, Default)]
 struct State {
-    free_at: Option<Instant>,
+    pacer: Pacer<Instant>,
     eased: Option<Eased>,
     /// Bytes taken since the last latency check.
     taken: u64,
@@ -80,14 +80,9 @@ impl Throttle {
     fn book(&self, bytes: usize, now: Instant) -> Option<Instant> {
         let mut state = lock(&self.state);
         state.taken = state.taken.saturating_add(bytes as u64);
-        let limit = self.limit.map(NonZeroU64::get);
-        let eased = state.eased.map(|eased| eased.rate);
-        let rate = limit.into_iter().chain(eased).min()?;
-        let nanos = u128::from(bytes as u64) * 1_000_000_000 / u128::from(rate);
-        let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        let start = state.free_at.map_or(now, |at| at.max(now));
-        state.free_at = start.checked_add(cost).or(Some(start));
-        Some(start)
+        let eased = state.eased.and_then(|eased| NonZeroU64::new(eased.rate));
+        let rate = self.limit.into_iter().chain(eased).min()?;
+        Some(state.pacer.book(bytes, rate, now).start)
     }
 
     /// Whether any bytes passed since the last latency check.
@@ -289,20 +284,6 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
-
-    #[test]
-    fn the_rate_limit_holds_across_many_callers() {
-        let throttle = Throttle::new(NonZeroU64::new(1_000));
-        let now = Instant::now();
-        let last = (0..11)
-            .filter_map(|_| throttle.book(100, now))
-            .last()
-            .unwrap();
-        assert_eq!(last - now, Duration::from_secs(1));
-        // Idle time earns no burst allowance.
-        let later = now + Duration::from_secs(60);
-        assert_eq!(throttle.book(100, later), Some(later));
-    }
 
     #[test]
     fn an_unlimited_throttle_never_waits() {

@@ -10,6 +10,7 @@ pub mod hints;
 mod host;
 mod limited;
 mod number;
+mod pacer;
 #[cfg(target_os = "linux")]
 mod page_cache;
 mod private;
@@ -23,6 +24,7 @@ pub use file::{drop_unwritten, sync_directory, write_atomically};
 pub use host::is_own_address;
 pub use limited::{read_file_limited, read_limited};
 pub use number::grouped;
+pub use pacer::Pacer;
 pub use private::{close_to_others, create_private_dir};
 pub use suggest::nearest_key;
 #[cfg(feature = "text")]

@@ -2,6 +2,7 @@
 
 use std::{num::NonZeroU64, sync::Mutex, time::Duration};
 
+use annulus_util::Pacer;
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until, timeout_at},
@@ -14,7 +15,7 @@ const PAUSE_PRIORITY: Duration = Duration::from_millis(250);
 
 pub(crate) struct Throttle {
     bytes_per_second: Option<NonZeroU64>,
-    free_at: Mutex<Instant>,
+    pacer: Mutex<Pacer<Instant>>,
     /// Until when a pause has the storage to itself.
     reserved_until: watch::Sender<Option<Instant>>,
 }
@@ -23,7 +24,7 @@ impl Throttle {
     pub(crate) fn new(bytes_per_second: Option<NonZeroU64>) -> Self {
         Self {
             bytes_per_second,
-            free_at: Mutex::new(Instant::now()),
+            pacer: Mutex::default(),
             reserved_until: watch::Sender::new(None),
         }
     }
@@ -63,12 +64,7 @@ impl Throttle {
         let Some(rate) = self.bytes_per_second else {
             return;
         };
-        let until = {
-            let mut free_at = lock(&self.free_at);
-            *free_at =
-                began.max(*free_at) + Duration::from_secs_f64(bytes as f64 / rate.get() as f64);
-            *free_at
-        };
+        let until = lock(&self.pacer).book(bytes, rate, began).end;
         if until > Instant::now() {
             sleep_until(until).await;
         }

@@ -2,6 +2,7 @@
 
 use std::{num::NonZeroU64, time::Duration};
 
+use annulus_util::Pacer;
 use tokio::{
     sync::{Mutex, RwLock, RwLockWriteGuard},
     time::{Instant, sleep_until},
@@ -13,7 +14,7 @@ const MAX_BURST: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) struct Throttle {
     bytes_per_second: Option<NonZeroU64>,
-    paid_until: Mutex<Instant>,
+    pacer: Mutex<Pacer<Instant>>,
     suspension: RwLock<()>,
 }
 
@@ -21,7 +22,7 @@ impl Throttle {
     pub fn new(bytes_per_second: Option<NonZeroU64>) -> Self {
         Self {
             bytes_per_second,
-            paid_until: Mutex::new(Instant::now()),
+            pacer: Mutex::default(),
             suspension: RwLock::default(),
         }
     }
@@ -49,11 +50,10 @@ impl Throttle {
         let Some(rate) = self.bytes_per_second else {
             return;
         };
-        let mut paid_until = self.paid_until.lock().await;
-        let unused = paid_until.elapsed().saturating_sub(MAX_BURST);
-        let due = *paid_until + unused + Duration::from_secs_f64(bytes as f64 / rate.get() as f64);
-        sleep_until(due).await;
-        *paid_until = due;
+        let mut pacer = self.pacer.lock().await;
+        let mut booked = *pacer;
+        sleep_until(booked.book(bytes, rate, Instant::now() - MAX_BURST).end).await;
+        *pacer = booked;
     }
 }
 
@@ -75,10 +75,12 @@ mod tests {
     #[tokio::test]
     async fn copies_share_one_budget_and_a_canceled_copy_leaves_no_debt() {
         let throttle = Throttle::new(NonZeroU64::new(1_000));
-        let start = *throttle.paid_until.lock().await;
-        assert!(throttle.admit(1 << 20).now_or_never().is_none());
-        assert_eq!(*throttle.paid_until.lock().await, start);
-        tokio::join!(throttle.admit(10), throttle.admit(20));
-        assert!(*throttle.paid_until.lock().await >= start + Duration::from_millis(30));
+        let start = Instant::now();
+        assert!(throttle.admit(1 << 30).now_or_never().is_none());
+        let both = async { tokio::join!(throttle.admit(60), throttle.admit(70)) };
+        tokio::time::timeout(Duration::from_secs(600), both)
+            .await
+            .expect("no debt");
+        assert!(start.elapsed() + MAX_BURST >= Duration::from_millis(130));
     }
 }
