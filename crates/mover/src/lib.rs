@@ -5,6 +5,7 @@
 
 pub mod check;
 mod exec;
+pub mod judge;
 mod metrics;
 mod mover;
 pub mod survey;

@@ -36,6 +36,18 @@ pub struct Finding {
     pub message: String,
 }
 
+impl Finding {
+    /// A finding about `member`.
+    #[must_use]
+    pub fn new(member: &Member, diverged: bool, message: String) -> Self {
+        Self {
+            node: member.node.clone(),
+            diverged,
+            message,
+        }
+    }
+}
+
 /// The result of an audit.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]

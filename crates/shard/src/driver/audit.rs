@@ -5,7 +5,10 @@ use std::{
     time::Duration,
 };
 
-use annulus_mover::{Audit, Finding, Member, Token};
+use annulus_mover::{
+    Audit, Finding, Member, Token,
+    judge::{self, SlotRecord, SlotState, owned_slots},
+};
 use futures::{StreamExt as _, stream};
 use tokio::time::timeout;
 
@@ -49,27 +52,19 @@ pub(super) async fn run(
         match result {
             Ok(records) => nodes.push((member, records)),
             // A joining node may not run yet, and its moves report that.
-            Err(_) if owned_slots(audit, member).is_empty() => {}
+            Err(_) if owned_slots(map, &member.node).is_empty() => {}
             Err(error) => {
                 unreachable.push(member.node.clone());
-                findings.push(finding(member, false, error.message));
+                findings.push(Finding::new(member, false, error.message));
             }
         }
     }
-    let newest = nodes
+    let tokens = nodes
         .iter()
         .map(|(member, records)| (highest_token(records), *member));
-    if let Some((token, member)) = newest.max_by_key(|(token, _)| *token) {
-        let earlier = std::mem::replace(&mut *lock(&mover.audited_token), token);
-        // That token was stored before this map was read, so no running task explains it.
-        if earlier.min(token) > map.token {
-            let message = format!(
-                "its token {token} is not in the servers' history, so their map may be outdated and the ring \
-                 needs a recovery"
-            );
-            findings.push(finding(member, true, message));
-            return findings;
-        }
+    if let Some(finding) = lock(&mover.tokens).check(map, tokens) {
+        findings.push(finding);
+        return findings;
     }
     let mut activations = BTreeMap::new();
     for (slot, record) in nodes.iter().flat_map(|(_, records)| records.by_slot()) {
@@ -81,11 +76,11 @@ pub(super) async fn run(
     for (member, records) in &nodes {
         let found = contradictions(audit, member, records, &activations);
         if !found.is_empty() {
-            findings.push(finding(member, true, found.join("; ")));
-        } else if records.awaits_map && !owned_slots(audit, member).is_empty() {
+            findings.push(Finding::new(member, true, found.join("; ")));
+        } else if records.awaits_map && !owned_slots(map, &member.node).is_empty() {
             let message = "it serves none of its slots, because no server has confirmed its map since it \
                            started; check its endpoints, and do not recover the ring";
-            findings.push(finding(member, true, message.to_owned()));
+            findings.push(Finding::new(member, true, message.to_owned()));
         }
     }
     findings
@@ -108,14 +103,6 @@ fn highest_token(records: &Records) -> Token {
         .unwrap_or_default()
 }
 
-fn owned_slots(audit: &Audit, member: &Member) -> BTreeSet<u32> {
-    let groups = audit.map.groups.iter();
-    let owned = groups.filter(|group| group.new.first() == Some(&member.node));
-    owned
-        .flat_map(|group| group.slots.iter().copied())
-        .collect()
-}
-
 /// `activations` has each slot's last activation on any node.
 fn contradictions(
     audit: &Audit,
@@ -123,48 +110,31 @@ fn contradictions(
     records: &Records,
     activations: &BTreeMap<u32, Option<Token>>,
 ) -> Vec<String> {
-    let (owned, by_slot) = (owned_slots(audit, member), records.by_slot());
+    let (owned, by_slot) = (owned_slots(&audit.map, &member.node), records.by_slot());
     let unlisted = Record {
         token: records.token,
         ..Record::default()
     };
-    let mut slots_by_problem: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
     let slots: BTreeSet<u32> = owned.iter().chain(by_slot.keys()).copied().collect();
-    for slot in slots {
+    let slot_records = slots.into_iter().map(|slot| {
         let record = by_slot.get(&slot).copied().unwrap_or(&unlisted);
-        let is_paused = matches!(record.state(), State::Fenced | State::Staged)
-            && audit.fenced_slots.contains(&slot);
-        // A task has touched the slot since the map was read.
-        if record.token() > audit.map.token || is_paused {
-            continue;
-        }
-        let problem = match owned.contains(&slot) {
-            true if !record.is_serving() => "belong to it, but it does not serve them",
-            true if activations
+        SlotRecord {
+            slot,
+            token: record.token(),
+            state: match record.state() {
+                State::Serving if record.is_serving() => SlotState::Serving,
+                State::Serving => SlotState::Revoked,
+                State::Fenced | State::Staged => SlotState::Fenced,
+                _ => SlotState::Closed,
+            },
+            is_outdated: activations
                 .get(&slot)
-                .is_some_and(|last| *last > record.activation()) =>
-            {
-                "are served from a copy that predates their last move"
-            }
-            false if record.state() == State::Serving => {
-                "were open here although another member owns them, and may have taken writes"
-            }
-            _ => continue,
-        };
-        slots_by_problem.entry(problem).or_default().push(slot);
-    }
+                .is_some_and(|last| *last > record.activation()),
+            is_contested: false,
+        }
+    });
     let lost = (records.identity.is_none() && !owned.is_empty())
         .then(|| "it has lost its records".to_owned());
-    let problems = slots_by_problem.into_iter().map(|(problem, slots)| {
-        format!("{} slot(s), such as {}, {problem}", slots.len(), slots[0])
-    });
+    let problems = judge::contradictions(audit, &owned, slot_records);
     lost.into_iter().chain(problems).collect()
-}
-
-fn finding(member: &Member, diverged: bool, message: String) -> Finding {
-    Finding {
-        node: member.node.clone(),
-        diverged,
-        message,
-    }
 }

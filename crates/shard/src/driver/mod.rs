@@ -7,6 +7,7 @@ mod remote;
 use std::{sync::Mutex, time::Duration};
 
 use annulus_client::{Channels, Dial};
+use annulus_mover::judge::TokenHistory;
 use annulus_mover::{
     Audit, AuditReport, Finding, Member, Origin, Output, Perform, StoreSize, SurveyEntry, Task,
     TaskError, TaskKind, Token,
@@ -42,8 +43,7 @@ const CONCURRENT_NODES: usize = 32;
 pub struct ShardMover {
     channels: Channels,
     size_interval: Option<Duration>,
-    /// The nodes' highest token at the last audit.
-    audited_token: Mutex<Token>,
+    tokens: Mutex<TokenHistory>,
 }
 
 impl ShardMover {
@@ -53,7 +53,7 @@ impl ShardMover {
         Self {
             channels: Channels::new(dial),
             size_interval: None,
-            audited_token: Mutex::default(),
+            tokens: Mutex::default(),
         }
     }
 

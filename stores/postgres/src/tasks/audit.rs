@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use annulus_mover::{Audit, AuditReport, Finding, Member, Task, TaskError, Token};
+use annulus_mover::{
+    Audit, AuditReport, Finding, Member, Task, TaskError, Token,
+    judge::{self, SlotRecord, SlotState, TokenHistory, owned_slots},
+};
 use futures::future::join_all;
 use tokio::time::timeout;
 
@@ -29,8 +32,7 @@ struct Shard {
 /// What one audit passes to the next.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
-    /// The members' highest token.
-    token: Token,
+    tokens: TokenHistory,
     /// By address.
     inspections: BTreeMap<String, Inspection>,
     shared: SharedAudit,
@@ -38,7 +40,7 @@ pub(super) struct Memory {
 
 pub(super) async fn run(config: &TablesFile, audit: &Audit, memory: &mut Memory) -> AuditReport {
     let Memory {
-        token: seen,
+        tokens,
         inspections,
         shared,
     } = memory;
@@ -62,14 +64,11 @@ pub(super) async fn run(config: &TablesFile, audit: &Audit, memory: &mut Memory)
         .iter()
         .map(|it| (it.session.member.address.clone(), it.inspection.clone()))
         .collect();
-    let newest = shards.iter().max_by_key(|it| it.highest_token());
-    let earlier = std::mem::replace(seen, newest.map(Shard::highest_token).unwrap_or_default());
-    // That token was stored before this map was read, so no running task explains it.
-    if let Some(shard) = newest.filter(|_| earlier.min(*seen) > map.token) {
-        let message = format!(
-            "its token {seen} is not in the servers' history, so their map may be outdated and the ring needs a recovery"
-        );
-        findings.push(finding(&shard.session.member, true, message));
+    let highest = shards
+        .iter()
+        .map(|shard| (shard.highest_token(), &shard.session.member));
+    if let Some(finding) = tokens.check(map, highest) {
+        findings.push(finding);
         return report;
     }
     let checks = Vec::from_iter(shards.iter().map(|it| it.check(config, audit, &shards)));
@@ -90,7 +89,7 @@ pub(super) async fn run(config: &TablesFile, audit: &Audit, memory: &mut Memory)
         if let Some(problem) = problems.find(|problem| problem.address == member.address)
             && findings.iter().all(|other| other.node != member.node)
         {
-            findings.push(finding(member, false, problem.sentence()));
+            findings.push(Finding::new(member, false, problem.sentence()));
         }
     }
     report.notices = collect_notices(&shards);
@@ -130,10 +129,10 @@ impl Shard {
         };
         let (session, rows) = limited(read)
             .await
-            .map_err(|it| finding(member, false, it.message))?;
+            .map_err(|it| Finding::new(member, false, it.message))?;
         let records = session
             .parse_records(map, &rows)
-            .map_err(|it| finding(member, true, it.message))?;
+            .map_err(|it| Finding::new(member, true, it.message))?;
         Ok(Self {
             inspection: Inspection::renew(config, &session, &records, last).await,
             session,
@@ -154,7 +153,7 @@ impl Shard {
                 self.close(config, &audit.map, shards),
             )
             .await;
-            return Some(finding(member, true, contradictions.join("; ")));
+            return Some(Finding::new(member, true, contradictions.join("; ")));
         }
         best_effort(
             "end the fence of a slot that has left",
@@ -162,7 +161,7 @@ impl Shard {
         )
         .await;
         let problem = self.inspection.problem.clone()?;
-        Some(finding(member, self.inspection.has_diverged, problem))
+        Some(Finding::new(member, self.inspection.has_diverged, problem))
     }
 
     fn highest_token(&self) -> Token {
@@ -193,12 +192,20 @@ impl Shard {
     }
 
     fn contradictions(&self, audit: &Audit, shards: &[Self]) -> Vec<String> {
-        let is_paused = |it: &Record| {
-            audit.fenced_slots.contains(&it.slot) && [FENCED, STAGED].contains(&it.state.as_str())
-        };
-        let is_outdated = |it: &Record| {
-            let mut copies = shards.iter().filter_map(|other| other.settled(it.slot));
-            it.state == SERVING && copies.any(|copy| copy.activation > it.activation)
+        let slot_record = |record: &Record| {
+            let mut copies = shards.iter().filter_map(|other| other.settled(record.slot));
+            SlotRecord {
+                slot: record.slot,
+                token: record.token,
+                state: match record.state.as_str() {
+                    _ if self.serves(record) => SlotState::Serving,
+                    FENCED | STAGED => SlotState::Fenced,
+                    _ => SlotState::Closed,
+                },
+                is_outdated: record.state == SERVING
+                    && copies.any(|copy| copy.activation > record.activation),
+                is_contested: record.contested,
+            }
         };
         let mut found = Vec::new();
         if !self.records.is_named {
@@ -206,27 +213,16 @@ impl Shard {
                 "it has lost its name in the ring, in a reinstallation or a restore".to_owned(),
             );
         }
-        for (slots, problem) in [
-            (
-                self.slots_where(|it| self.owns(it) && !self.serves(it) && !is_paused(it)),
-                "belong to it, but it does not serve them",
-            ),
-            (
-                self.slots_where(|it| self.owns(it) && is_outdated(it)),
-                "are served from a copy that predates their last move",
-            ),
-            (
-                self.slots_where(|it| it.contested || (!self.owns(it) && self.serves(it))),
-                "were open here although another member owns them, and may have taken writes",
-            ),
-        ] {
-            if let Some(first) = slots.first() {
-                found.push(format!(
-                    "{} slot(s), such as {first}, {problem}",
-                    slots.len()
-                ));
-            }
-        }
+        let records = self
+            .session
+            .slots
+            .iter()
+            .filter_map(|slot| self.records.get(*slot));
+        found.extend(judge::contradictions(
+            audit,
+            &self.owned,
+            records.map(slot_record),
+        ));
         if !self.slots_where(|record| record.contested).is_empty() {
             found.push(
                 "copy those writes to the owners, and then run `UPDATE annulus.slots SET contested = false` there, \
@@ -276,19 +272,6 @@ impl Shard {
         let mut session = Session::open(config, map, &self.session.member).await?;
         session.slots.clone_from(&slots);
         session.change_exclusively(&slots, &statements).await
-    }
-}
-
-pub(super) fn owned_slots(map: &Task, node: &str) -> Vec<u32> {
-    let group = map.groups.iter().find(|it| it.new == [node]);
-    group.map(|it| it.slots.clone()).unwrap_or_default()
-}
-
-fn finding(member: &Member, diverged: bool, message: String) -> Finding {
-    Finding {
-        node: member.node.clone(),
-        diverged,
-        message,
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use annulus_mover::judge::owned_slots;
 use annulus_mover::{Member, StoreSize, Task};
 use futures::future::join_all;
 
-use super::{PostgresMover, Result, audit::owned_slots, session::Session, space::Usage};
+use super::{PostgresMover, Result, session::Session, space::Usage};
 use crate::{
     catalog::{Catalog, Leaf, Table},
     quote::{ident, literal},
