@@ -16,7 +16,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use annulus_proto::snapshot::encode_with;
+use annulus_proto::snapshot::encode;
 use annulus_ring::{
     Availability, Candidate, Checksum, ClusterId, Endpoint, Epoch, Generation, Handle, HashName,
     Incarnation, Layout, Member, MemberState, NodeId, Placement, Replication, RingName, SlotTable,
@@ -185,7 +185,7 @@ impl Draft {
         {
             SlotTable::empty(layout.slots.bits(), layout.slots.rf())
         } else {
-            valid(assign(&layout.slots, &candidates))
+            valid(assign(&layout.slots, &candidates, &Default::default())).table
         };
         self.snapshot.layout = layout.with_hash_tags(hash_tags);
     }
@@ -303,7 +303,7 @@ impl TestRing {
         let mut next = Draft::clone(&draft);
         change(&mut next);
         next.snapshot.epoch = next.snapshot.epoch.next();
-        let bytes = encode_with(&next.snapshot, &next.placement).message();
+        let bytes = encode(&next.snapshot, &next.placement).message();
         let held = valid(self.current.offer(&bytes));
         let server = valid(Endpoint::new("test-ring.invalid:7000"));
         self.client.status_cell().accepted(held, &server);

@@ -16,7 +16,7 @@ pub(crate) mod encode;
 mod placement;
 mod services;
 
-pub use encode::{Previous, encode, encode_after, encode_with};
+pub use encode::{Previous, encode, encode_after};
 pub use placement::placement;
 pub use services::services;
 
@@ -302,11 +302,11 @@ pub fn verify_and_decode(
     message: &v1::SnapshotBytes,
     expect: Expect<'_>,
 ) -> Result<annulus_ring::Snapshot, DecodeError> {
-    verify_and_decode_with(message, expect, None)
+    verify_and_decode_after(message, expect, None)
 }
 
 /// Like [`verify_and_decode`], but neither decodes nor checks again what `known` provides.
-pub(crate) fn verify_and_decode_with(
+pub(crate) fn verify_and_decode_after(
     message: &v1::SnapshotBytes,
     expect: Expect<'_>,
     known: Option<decode::Known<'_>>,

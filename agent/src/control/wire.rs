@@ -540,7 +540,7 @@ mod tests {
             epoch: Epoch(epoch),
             previous_checksum: match epoch {
                 1 => Checksum::default(),
-                _ => encode(&snapshot(epoch - 1)).checksum,
+                _ => encode(&snapshot(epoch - 1), &Default::default()).checksum,
             },
             created_at_ms: 0,
             layout: Layout {
@@ -559,7 +559,7 @@ mod tests {
         let mut epochs = vec![1; 256];
         epochs[0] = epoch;
         v1::View {
-            snapshot: Some(encode(&snapshot(epoch)).message()),
+            snapshot: Some(encode(&snapshot(epoch), &Default::default()).message()),
             reigns: epochs.clone(),
             last_changes: epochs,
             ..v1::View::default()

@@ -319,7 +319,7 @@ impl Leader {
                 to: list.iter().map(|node| handle(node)).collect(),
             }));
         }
-        let encoded = annulus_proto::snapshot::encode(&snapshot);
+        let encoded = annulus_proto::snapshot::encode(&snapshot, &Default::default());
         script.previous = encoded.checksum;
         script.view = Some(v1::View {
             converting: script.converting,

@@ -75,7 +75,7 @@ fn view(snapshot: &Snapshot, handle: u16) -> NodeView {
 /// A client that holds this snapshot and never receives a newer one.
 fn left_behind(dir: &Path, ring: &Snapshot) -> Client {
     let file = dir.join("notes.snapshot");
-    let bytes = v1::SnapshotBytes::from(&encode(ring)).encode_to_vec();
+    let bytes = v1::SnapshotBytes::from(&encode(ring, &Default::default())).encode_to_vec();
     std::fs::write(&file, bytes).unwrap();
     let client = Client::builder(rings::RING).file(&file);
     client.connect_lazy().unwrap()
@@ -117,7 +117,7 @@ async fn requests_to_a_guarded_grpc_service_follow_ownership_changes() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("notes.snapshot");
     let publish = |snapshot: &Snapshot| {
-        let bytes = v1::SnapshotBytes::from(&encode(snapshot)).encode_to_vec();
+        let bytes = v1::SnapshotBytes::from(&encode(snapshot, &Default::default())).encode_to_vec();
         let new = dir.path().join("new");
         std::fs::write(&new, bytes).unwrap();
         std::fs::rename(&new, &file).unwrap();
@@ -159,7 +159,7 @@ async fn requests_to_a_guarded_grpc_service_follow_ownership_changes() {
 
     // The nodes adopt the new epoch first, and reject the client until it has that epoch too.
     let mut second = ring(2, &endpoints);
-    second.previous_checksum = encode(&first).checksum;
+    second.previous_checksum = encode(&first, &Default::default()).checksum;
     for (handle, (_, guard)) in (0..).zip(&nodes) {
         guard.adopt(view(&second, handle));
     }
@@ -228,7 +228,7 @@ async fn a_client_with_an_outdated_snapshot_follows_redirects_to_the_owner() {
     let router = Router::new(client, config);
     let mut notes = v1::watch_client::WatchClient::new(RingChannel::new(router));
     let mut second = ring(2, &endpoints);
-    second.previous_checksum = encode(&first).checksum;
+    second.previous_checksum = encode(&first, &Default::default()).checksum;
     for (handle, (_, guard)) in (0..).zip(&nodes) {
         guard.adopt(view(&second, handle));
     }
@@ -282,7 +282,7 @@ async fn a_node_forwards_a_request_to_the_owner_at_most_once() {
 
     // The nodes move to an epoch that the client never receives, and the client does not retry.
     let mut second = ring(2, &endpoints);
-    second.previous_checksum = encode(&first).checksum;
+    second.previous_checksum = encode(&first, &Default::default()).checksum;
     for (handle, (_, guard)) in (0..).zip(&nodes) {
         guard.adopt(view(&second, handle));
     }

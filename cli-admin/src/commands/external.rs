@@ -35,7 +35,7 @@ async fn external_view(global: &Global, ring: &RingName) -> Option<RingView> {
     }
     let quick = global.at(global.endpoints.clone(), global.timeout.min(KIND_TIMEOUT));
     let admin = quick
-        .admin_with(quick.dial().ok()?, Some(KIND_BACKOFF))
+        .admin_over(quick.dial().ok()?, Some(KIND_BACKOFF))
         .ok()?;
     let status = admin.ring(ring, Read::Local).await.ok()?;
     status.external.is_some().then(|| status.into())

@@ -29,16 +29,12 @@ impl Global {
 
     /// A client for these options. Connects on the first call.
     pub fn admin(&self) -> Result<AdminClient> {
-        self.admin_over(self.dial()?)
+        self.admin_over(self.dial()?, None)
     }
 
-    /// As [`Self::admin`], for a client that shares `dial` and its revocations with others.
-    pub fn admin_over(&self, dial: Dial) -> Result<AdminClient> {
-        self.admin_with(dial, None)
-    }
-
-    /// As [`Self::admin_over`]. `backoff` replaces the default delay of the first retry.
-    pub fn admin_with(&self, dial: Dial, backoff: Option<Duration>) -> Result<AdminClient> {
+    /// As [`Self::admin`], for a client that shares `dial` and its revocations with others. `backoff` replaces the
+    /// default delay of the first retry.
+    pub fn admin_over(&self, dial: Dial, backoff: Option<Duration>) -> Result<AdminClient> {
         let endpoints = self
             .endpoints
             .iter()

@@ -124,7 +124,7 @@ async fn serve(global: &Global, args: Box<RedisServeArgs>) -> Result {
             Some(address) => Some(super::bind(daemon.allow("--metrics", address)?).await?),
             None => None,
         };
-        let started = RedisNode::start_with(config.clone(), options.clone()).await;
+        let started = RedisNode::start(config.clone(), options.clone()).await;
         let node = started.map_err(cannot_start)?;
         if let Some(listener) = metrics {
             node.serve_metrics(listener);

@@ -49,7 +49,7 @@ fn each_lookup_sees_one_epoch_during_ten_thousand_updates() {
                 previous_checksum: previous,
                 ..rings::ring(epoch)
             };
-            let encoded = annulus_proto::snapshot::encode(&snapshot);
+            let encoded = annulus_proto::snapshot::encode(&snapshot, &Default::default());
             previous = encoded.checksum;
             v1::SnapshotBytes::from(&encoded)
         })
@@ -185,7 +185,7 @@ fn ten_thousand_corrupt_snapshots_and_deltas_are_rejected() {
     let next = |before: &Snapshot, epoch| {
         let mut next = before.clone();
         next.epoch = Epoch(epoch);
-        next.previous_checksum = encode(before).checksum;
+        next.previous_checksum = encode(before, &Default::default()).checksum;
         let list = [Handle(2), Handle(epoch as u16 % 2)];
         next.layout.slots.set(Slot(9 * epoch as u32), &list);
         next

@@ -64,11 +64,14 @@ fn storing(epochs: RangeInclusive<u64>) -> impl Fn(v1::GetSnapshotRequest) -> St
 fn next_generation(epochs: RangeInclusive<u64>) -> Vec<v1::SnapshotBytes> {
     let mut previous_checksum = Checksum::default();
     let encode = |epoch| {
-        let encoded = annulus_proto::snapshot::encode(&Snapshot {
-            generation: Generation(1),
-            previous_checksum,
-            ..ring(epoch)
-        });
+        let encoded = annulus_proto::snapshot::encode(
+            &Snapshot {
+                generation: Generation(1),
+                previous_checksum,
+                ..ring(epoch)
+            },
+            &Default::default(),
+        );
         previous_checksum = encoded.checksum;
         encoded.message()
     };

@@ -4,7 +4,7 @@ use annulus_client::{
     ring::{NodeId, Placement, Strategy, Token},
     v1,
 };
-use annulus_proto::snapshot::encode_with;
+use annulus_proto::snapshot::encode;
 
 use crate::{
     rings::ring,
@@ -16,7 +16,7 @@ fn with_token(epoch: u64) -> v1::SnapshotBytes {
     let mut placement = Placement::default();
     placement.strategy = Strategy::Tokens { count: 1 };
     placement.tokens = [(NodeId::new("a").unwrap(), vec![Token(epoch)])].into();
-    encode_with(&ring(epoch), &placement).message()
+    encode(&ring(epoch), &placement).message()
 }
 
 #[tokio::test]

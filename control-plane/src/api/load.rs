@@ -52,7 +52,7 @@ impl RingLoad {
                     (load.free_bytes, load.room_bytes) = (report.free(), report.room());
                 }
             }
-            for (node, disk) in Disks::of_stores_with(ring, &view.totals, reports, now_ms).0 {
+            for (node, disk) in Disks::of_stores(ring, &view.totals, reports, now_ms).0 {
                 let load = nodes.entry(node).or_default();
                 (load.bytes, load.room_bytes) = (disk.held, disk.room);
             }

@@ -51,10 +51,7 @@ pub(crate) fn ring(
     let removals = condition::removal_notices(ring, wall_ms);
     let notices = reports.map_or_else(Vec::new, |reports| condition::store_notices(ring, reports));
     let mut warnings = condition::sentences(&removals);
-    warnings.extend(hints::fill_all(
-        &ring.warnings_with(&view.totals),
-        name.as_str(),
-    ));
+    warnings.extend(hints::fill_all(&ring.warnings(&view.totals), name.as_str()));
     warnings.extend(hints::fill_all(
         &condition::sentences(&cleanup),
         name.as_str(),
@@ -225,7 +222,7 @@ pub(crate) fn ring(
 /// A ring's conditions. Those about a maintenance agree with `ok-to-restart`, which costs O(slots x rf).
 fn ring_conditions(view: &RingView, reports: &Reports, now_ms: u64) -> Vec<condition::Condition> {
     let ring = view.ring();
-    let mut found = condition::conditions_with(&view.state, ring, &view.totals, reports, now_ms);
+    let mut found = condition::conditions(&view.state, ring, &view.totals, reports, now_ms);
     let idle: BTreeSet<NodeId> = found
         .iter()
         .filter(|found| found.code() == condition::Code::NodeMaintenance && found.slot_count == 0)

@@ -102,7 +102,7 @@ pub enum StartError {
     /// The TLS files are unreadable or do not suit this server.
     #[error(transparent)]
     Tls(#[from] annulus_security::Error),
-    /// [`Server::start_with`] was given TLS settings.
+    /// [`Server::start_on`] was given TLS settings.
     #[error("TLS is not supported on a custom transport; use `Server::start`")]
     TlsNeedsTcp,
 }
@@ -154,7 +154,7 @@ impl Server {
             services.http = Some(json::service(services.grpc.clone(), context));
             annulus_publish::serve_gated(services, incoming, &context.gate, context.stop.clone())
         });
-        Self::start_on(config, wiring, gate, transport, local_addr).await
+        Self::start_boxed(config, wiring, gate, transport, local_addr).await
     }
 
     /// Starts a server on connections that come from elsewhere, such as a simulated network.
@@ -162,7 +162,7 @@ impl Server {
     ///
     /// # Errors
     /// See [`StartError`].
-    pub async fn start_with<I, IO>(
+    pub async fn start_on<I, IO>(
         config: Config,
         wiring: Wiring,
         incoming: I,
@@ -178,12 +178,12 @@ impl Server {
         let transport: Transport = Box::new(|services, context| {
             annulus_publish::serve(services, incoming, context.stop.clone()).boxed()
         });
-        Self::start_on(config, wiring, Gate::default(), transport, local_addr).await
+        Self::start_boxed(config, wiring, Gate::default(), transport, local_addr).await
     }
 
-    /// Boxed, so that callers of the generic [`Self::start_with`] do not compile the server again.
+    /// Boxed, so that callers of the generic [`Self::start_on`] do not compile the server again.
     #[inline(never)]
-    fn start_on(
+    fn start_boxed(
         config: Config,
         wiring: Wiring,
         gate: Gate,

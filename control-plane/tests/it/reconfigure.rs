@@ -92,7 +92,7 @@ impl Servers {
         };
         let incoming =
             TcpIncoming::from(bind(address.port()).listen(64).unwrap()).with_nodelay(Some(true));
-        let server = Server::start_with(config, wiring, incoming, address).await;
+        let server = Server::start_on(config, wiring, incoming, address).await;
         self.running.insert(id, server.unwrap());
     }
 

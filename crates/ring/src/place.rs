@@ -99,8 +99,8 @@ pub struct Rules {
     /// Nodes that must hold a slot. Order and duplicates are ignored. Quotas adjust to the pins.
     pub pins: Vec<Pin>,
     /// Pinned owners, at most one per slot. Each also counts as an entry of `pins`. Only a node that already
-    /// holds a slot can own it, so [`assign_with`] applies such a pin only if the slot's current owner
-    /// leaves. Otherwise [`even_owners_with`] proposes a handover.
+    /// holds a slot can own it, so [`assign`] applies such a pin only if the slot's current owner
+    /// leaves. Otherwise [`even_owners`] proposes a handover.
     pub owners: Vec<Pin>,
     /// The new table's replication factor, 1 to [`crate::slots::MAX_RF`]. `None` keeps the current one.
     pub rf: Option<u8>,
@@ -161,16 +161,8 @@ pub struct Shortfall {
 ///
 /// # Errors
 /// [`AssignError::NoEligibleNode`] when every weight is 0, [`AssignError::Handle`] when handles
-/// are not unique.
-pub fn assign(current: &SlotTable, candidates: &[Candidate]) -> Result<SlotTable, AssignError> {
-    Ok(assign_with(current, candidates, &Rules::default())?.table)
-}
-
-/// Like [`assign`], but follows the operator's `rules` and also returns the search cost.
-///
-/// # Errors
-/// As [`assign`], and [`AssignError::Pin`] for a pin that cannot be satisfied.
-pub fn assign_with(
+/// are not unique, [`AssignError::Pin`] for a pin in `rules` that cannot be satisfied.
+pub fn assign(
     current: &SlotTable,
     candidates: &[Candidate],
     rules: &Rules,
@@ -195,15 +187,10 @@ pub fn assign_with(
 /// Ownership is balanced by weight to within one slot, as far as the replica sets allow. Shortest
 /// augmenting paths keep the number of handovers low. A node that has weight 0 or is not a candidate
 /// hands over every slot that has an eligible replica.
+///
+/// A node in `pinned` owns its slot if it is in the replica set. The other slots are balanced around those.
 #[must_use]
-pub fn even_owners(table: &SlotTable, candidates: &[Candidate]) -> Vec<(Slot, Handle)> {
-    even_owners_with(table, candidates, &[])
-}
-
-/// Like [`even_owners`], but a node in `pinned` owns its slot if it is in the replica set. The other
-/// slots are balanced around those.
-#[must_use]
-pub fn even_owners_with(
+pub fn even_owners(
     table: &SlotTable,
     candidates: &[Candidate],
     pinned: &[Pin],

@@ -175,7 +175,12 @@ impl Strategy {
                     zone: node.zone.clone(),
                     weight: node.weight,
                 });
-                place::assign(&SlotTable::empty(bits, rf), &candidates.collect::<Vec<_>>())?
+                place::assign(
+                    &SlotTable::empty(bits, rf),
+                    &candidates.collect::<Vec<_>>(),
+                    &place::Rules::default(),
+                )?
+                .table
             }
             Self::Tokens { .. } => {
                 let nodes = nodes.iter().map(|node| TokenNode {

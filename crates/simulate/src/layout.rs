@@ -453,8 +453,8 @@ fn assign(current: &SlotTable, nodes: &Nodes) -> Result<SlotTable, place::Assign
             weight: node.weight,
         })
         .collect();
-    let mut table = place::assign(current, &candidates)?;
-    for (slot, successor) in place::even_owners(&table, &candidates) {
+    let mut table = place::assign(current, &candidates, &place::Rules::default())?.table;
+    for (slot, successor) in place::even_owners(&table, &candidates, &[]) {
         let mut list = List::from(table.list(slot));
         list.retain(|handle| *handle != successor);
         list.insert(0, successor);

@@ -13,7 +13,7 @@ use crate::{
         Expect, SLOTS_PER_SECTION,
         decode::Known,
         encode::{first_target_section, slot_section, target_sections},
-        verify_and_decode_with,
+        verify_and_decode_after,
     },
     v1,
 };
@@ -67,7 +67,7 @@ pub(super) fn apply(
         slots: table,
         target,
     };
-    let snapshot = verify_and_decode_with(&bytes, expect, Some(known))?;
+    let snapshot = verify_and_decode_after(&bytes, expect, Some(known))?;
     Ok((bytes, snapshot))
 }
 

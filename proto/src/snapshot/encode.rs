@@ -20,20 +20,14 @@ pub struct Previous<'a> {
     pub encoded: &'a Encoded,
 }
 
-/// Encodes and hashes a snapshot of a ring with the slots strategy. O(members + slots x rf).
-#[must_use]
-pub fn encode(snapshot: &Snapshot) -> Encoded {
-    encode_with(snapshot, &Placement::default())
-}
-
 /// Encodes and hashes a snapshot with its strategy, tokens, buckets and service addresses.
 /// O(members + tokens + slots x rf).
 #[must_use]
-pub fn encode_with(snapshot: &Snapshot, placement: &Placement) -> Encoded {
+pub fn encode(snapshot: &Snapshot, placement: &Placement) -> Encoded {
     encode_after(None, snapshot, placement)
 }
 
-/// The same result as [`encode_with`]. Only the sections that differ from those of `previous` are encoded and
+/// The same result as [`encode`]. Only the sections that differ from those of `previous` are encoded and
 /// hashed, and the others are merely compared.
 #[must_use]
 pub fn encode_after(

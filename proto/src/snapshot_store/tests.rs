@@ -57,7 +57,7 @@ fn push(
     transition: Option<u64>,
     limits: &Limits,
 ) {
-    let encoded = encode(&snapshot(epoch, transition));
+    let encoded = encode(&snapshot(epoch, transition), &Default::default());
     let (generation, epoch) = (Generation(1), Epoch(epoch));
     snapshot_store.push_within(
         &ring(name),
@@ -83,14 +83,14 @@ fn stored_epochs_are_returned_and_share_equal_sections() {
     for epoch in 1..=5 {
         push(&mut snapshot_store, "r", epoch, None, &LARGE_LIMITS);
     }
-    let encoded = encode(&snapshot(3, None));
+    let encoded = encode(&snapshot(3, None), &Default::default());
     assert_eq!(
         snapshot_store.get(&ring("r"), Epoch(3)),
         Some(encoded.message())
     );
     assert_eq!(
         snapshot_store.newest(&ring("r")),
-        Some(encode(&snapshot(5, None)).message())
+        Some(encode(&snapshot(5, None), &Default::default()).message())
     );
     assert_eq!(
         snapshot_store.epochs(&ring("r"))[2],
@@ -228,7 +228,7 @@ fn a_corrupt_serialized_snapshot_store_is_rejected() {
     let mut snapshot_store = SnapshotStore::default();
     push(&mut snapshot_store, "r", 1, None, &LARGE_LIMITS);
     let text = serde_json::to_string(&snapshot_store).unwrap();
-    let section = hex::encode(&encode(&snapshot(1, None)).sections[1]);
+    let section = hex::encode(&encode(&snapshot(1, None), &Default::default()).sections[1]);
     let bent = text.replace(&section, &section.replace('f', "e"));
     let error = serde_json::from_str::<SnapshotStore>(&bent)
         .unwrap_err()
@@ -273,7 +273,7 @@ fn slot_history_lists_each_replica_set_with_its_transition() {
         with_list(6, &[1, 2], None),
     ];
     for snapshot in &epochs {
-        let encoded = encode(snapshot);
+        let encoded = encode(snapshot, &Default::default());
         snapshot_store.push(&ring("r"), snapshot.generation, snapshot.epoch, &encoded);
     }
     let lists: Vec<_> = snapshot_store

@@ -3,9 +3,7 @@
 use crate::common::*;
 use annulus_proto::{
     delta::{self, DeltaError, Held},
-    snapshot::{
-        DecodeError, Expect, Previous, encode, encode_after, encode_with, verify_and_decode,
-    },
+    snapshot::{DecodeError, Expect, Previous, encode, encode_after, verify_and_decode},
     v1,
 };
 use annulus_ring::{
@@ -149,7 +147,11 @@ fn wide(seed: u64) -> (Snapshot, Snapshot) {
         step: Step::Switched,
         target: target.into(),
     });
-    let new = after(&base, encode(&base).checksum, seed ^ 0xabcd);
+    let new = after(
+        &base,
+        encode(&base, &Default::default()).checksum,
+        seed ^ 0xabcd,
+    );
     (base, new)
 }
 
@@ -167,10 +169,10 @@ proptest! {
     #[test]
     #[ignore = "slow"]
     fn applying_a_delta_gives_the_bytes_of_the_full_snapshot(small in any_snapshot(), seed in any::<u64>()) {
-        let pair = (small.clone(), after(&small, encode(&small).checksum, seed));
+        let pair = (small.clone(), after(&small, encode(&small, &Default::default()).checksum, seed));
         for (base, new) in [pair, wide(seed)] {
             prop_assert_eq!(new.check(), Ok(()));
-            let (old, full) = (encode(&base).message(), encode(&new).message());
+            let (old, full) = (encode(&base, &Default::default()).message(), encode(&new, &Default::default()).message());
             let held = Held { bytes: &old, snapshot: &base };
             let Some(delta) = delta::between(held, Held { bytes: &full, snapshot: &new }) else {
                 // The snapshot is so small that the delta would exceed half its size.
@@ -188,7 +190,7 @@ proptest! {
     #[ignore = "long(cluster)"]
     fn a_corrupt_delta_never_produces_a_wrong_snapshot(seed in any::<u64>(), damages in prop::collection::vec((any::<prop::sample::Index>(), 1..=255_u8), 40)) {
         let (base, new) = wide(seed);
-        let (old, full) = (encode(&base).message(), encode(&new).message());
+        let (old, full) = (encode(&base, &Default::default()).message(), encode(&new, &Default::default()).message());
         let held = Held { bytes: &old, snapshot: &base };
         let Some(delta) = delta::between(held, Held { bytes: &full, snapshot: &new }) else {
             return Ok(());
@@ -239,7 +241,7 @@ fn encoding_after_an_earlier_epoch_equals_encoding_from_scratch() {
         let mut rng = Rng(seed);
         let (mut base, _) = wide(seed);
         let mut base_placement = placed(&base, &mut rng);
-        let mut base_encoded = encode_with(&base, &base_placement);
+        let mut base_encoded = encode(&base, &base_placement);
         let mut shared = 0;
         for step in 0..25 {
             let new = after(&base, base_encoded.checksum, seed * 100 + step);
@@ -250,7 +252,7 @@ fn encoding_after_an_earlier_epoch_equals_encoding_from_scratch() {
                 encoded: &base_encoded,
             };
             let encoded = encode_after(Some(previous), &new, &placement);
-            assert_eq!(encoded, encode_with(&new, &placement), "{seed}, {step}");
+            assert_eq!(encoded, encode(&new, &placement), "{seed}, {step}");
             for section in &encoded.sections {
                 let mut before = base_encoded.sections.iter();
                 if let Some(equal) = before.find(|before| *before == section) {
@@ -273,12 +275,12 @@ fn a_delta_to_an_invalid_snapshot_is_refused_like_the_full_snapshot() {
         |new| new.transition.as_mut().unwrap().target[1].to[0] = Handle(31),
     ];
     let (base, _) = wide(1);
-    let old = encode(&base).message();
+    let old = encode(&base, &Default::default()).message();
     for damage in breaks {
         let mut new = base.clone();
         new.epoch = base.epoch.next();
         damage(&mut new);
-        let full = encode(&new).message();
+        let full = encode(&new, &Default::default()).message();
         let [held, sent] =
             [(&old, &base), (&full, &new)].map(|(bytes, snapshot)| Held { bytes, snapshot });
         let delta = delta::between(held, sent).unwrap();
@@ -294,7 +296,10 @@ fn a_delta_to_an_invalid_snapshot_is_refused_like_the_full_snapshot() {
 /// The error from applying a delta that `corrupt` has edited.
 fn corrupted(corrupt: impl Fn(&mut v1::Delta)) -> DeltaError {
     let (base, new) = wide(1);
-    let (old, full) = (encode(&base).message(), encode(&new).message());
+    let (old, full) = (
+        encode(&base, &Default::default()).message(),
+        encode(&new, &Default::default()).message(),
+    );
     let held = Held {
         bytes: &old,
         snapshot: &base,
@@ -398,8 +403,11 @@ fn the_delta_that_ends_a_transition_resends_no_replica_sets() {
     let target = new.transition.take().unwrap().target;
     placement::apply(&mut new.layout.slots, &target);
     new.epoch = base.epoch.next();
-    new.previous_checksum = encode(&base).checksum;
-    let (old, full) = (encode(&base).message(), encode(&new).message());
+    new.previous_checksum = encode(&base, &Default::default()).checksum;
+    let (old, full) = (
+        encode(&base, &Default::default()).message(),
+        encode(&new, &Default::default()).message(),
+    );
     let held = Held {
         bytes: &old,
         snapshot: &base,
@@ -420,7 +428,7 @@ fn the_delta_that_ends_a_transition_resends_no_replica_sets() {
 #[test]
 fn no_delta_is_sent_across_generations_or_table_sizes() {
     let (base, _) = wide(1);
-    let bytes = encode(&base).message();
+    let bytes = encode(&base, &Default::default()).message();
     let held = Held {
         bytes: &bytes,
         snapshot: &base,
@@ -429,7 +437,7 @@ fn no_delta_is_sent_across_generations_or_table_sizes() {
         let mut new = base.clone();
         new.epoch = new.epoch.next();
         change(&mut new);
-        let full = encode(&new).message();
+        let full = encode(&new, &Default::default()).message();
         delta::between(
             held,
             Held {

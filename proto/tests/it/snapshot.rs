@@ -25,7 +25,7 @@ fn decode(message: &v1::SnapshotBytes) -> Result<Snapshot, DecodeError> {
 
 /// The error for a sender's mistake: corrupted sections with a matching checksum.
 fn sender_mistake(snapshot: &Snapshot, corrupt: impl Fn(&mut v1::SnapshotBytes)) -> DecodeError {
-    let mut message = encode(snapshot).message();
+    let mut message = encode(snapshot, &Default::default()).message();
     corrupt(&mut message);
     message.checksum = checksum_of(&message);
     decode(&message).unwrap_err()
@@ -50,8 +50,8 @@ proptest! {
     #[test]
     fn a_snapshot_round_trips_through_encoding(snapshot in any_snapshot()) {
         prop_assert_eq!(snapshot.check(), Ok(()));
-        let encoded = encode(&snapshot);
-        prop_assert_eq!(&encode(&snapshot), &encoded, "one value, one form");
+        let encoded = encode(&snapshot, &Default::default());
+        prop_assert_eq!(&encode(&snapshot, &Default::default()), &encoded, "one value, one form");
         let message = encoded.message();
         prop_assert_eq!(&checksum_of(&message), &message.checksum, "the rule as documented");
         prop_assert_eq!(decode(&message), Ok(snapshot));
@@ -59,7 +59,7 @@ proptest! {
 
     #[test]
     fn a_flipped_bit_fails_the_checksum(snapshot in any_snapshot(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
-        let mut message = encode(&snapshot).message();
+        let mut message = encode(&snapshot, &Default::default()).message();
         let total: usize = message.sections.iter().map(|section| section.len()).sum();
         let mut at = at.index(total);
         for section in &mut message.sections {
@@ -83,7 +83,7 @@ proptest! {
         at in any::<prop::sample::Index>(),
         byte in any::<u8>(),
     ) {
-        let mut message = encode(&snapshot).message();
+        let mut message = encode(&snapshot, &Default::default()).message();
         let section = section.index(message.sections.len());
         let mut bytes = message.sections[section].to_vec();
         if !bytes.is_empty() {
@@ -101,7 +101,7 @@ proptest! {
 
 #[test]
 fn truncated_and_reordered_sections_are_rejected() {
-    let good = encode(&small()).message();
+    let good = encode(&small(), &Default::default()).message();
     for keep in 0..good.sections.len() {
         let mut cut = good.clone();
         cut.sections.truncate(keep);
@@ -141,8 +141,8 @@ fn truncated_and_reordered_sections_are_rejected() {
 fn the_checksum_of_another_epoch_is_rejected() {
     let (previous, mut next) = (small(), small());
     next.epoch = Epoch(8);
-    let mut message = encode(&next).message();
-    message.checksum = encode(&previous).message().checksum;
+    let mut message = encode(&next, &Default::default()).message();
+    message.checksum = encode(&previous, &Default::default()).message().checksum;
     assert_eq!(decode(&message).unwrap_err().kind(), "checksum");
     message.checksum = message.checksum.slice(..31);
     assert_eq!(decode(&message).unwrap_err().kind(), "checksum");
@@ -249,7 +249,10 @@ fn an_empty_ring_is_a_valid_snapshot() {
     empty.members.clear();
     empty.transition = None;
     empty.layout.slots = annulus_ring::SlotTable::empty(2, 3);
-    assert_eq!(decode(&encode(&empty).message()), Ok(empty));
+    assert_eq!(
+        decode(&encode(&empty, &Default::default()).message()),
+        Ok(empty)
+    );
 }
 
 #[test]
@@ -266,7 +269,7 @@ fn a_member_in_an_unknown_state_serves_nothing() {
     for slot in snapshot.layout.slots.slots() {
         snapshot.layout.slots.set(slot, &[Handle(1), Handle(2)]);
     }
-    let mut message = encode(&snapshot).message();
+    let mut message = encode(&snapshot, &Default::default()).message();
     let mut member = v1::MemberSection::decode(message.sections[1].clone()).unwrap();
     member.state = 99;
     message.sections[1] = member.encode_to_vec().into();
@@ -278,7 +281,7 @@ fn a_member_in_an_unknown_state_serves_nothing() {
 #[test]
 fn a_receiver_checks_cluster_ring_epoch_and_predecessor_in_order() {
     let snapshot = small();
-    let encoded = encode(&snapshot);
+    let encoded = encode(&snapshot, &Default::default());
     let message = encoded.message();
     let (ours, other) = (
         RingName::new("orders").unwrap(),
@@ -329,7 +332,7 @@ fn a_receiver_checks_cluster_ring_epoch_and_predecessor_in_order() {
 fn a_newer_snapshot_format_gives_an_upgrade_error() {
     let mut snapshot = small();
     snapshot.format = 2;
-    let error = decode(&encode(&snapshot).message()).unwrap_err();
+    let error = decode(&encode(&snapshot, &Default::default()).message()).unwrap_err();
     assert_eq!(
         error.to_string(),
         "snapshot format 2 needs a newer version of Annulus, this one reads format 1; upgrade this program"
@@ -341,7 +344,10 @@ fn equal_sections_are_shared_between_epochs() {
     let (previous, mut next) = (small(), small());
     next.epoch = Epoch(8);
     next.members[1].endpoint = annulus_ring::Endpoint::new("127.0.0.1:9").unwrap();
-    let (previous, next) = (encode(&previous), encode(&next));
+    let (previous, next) = (
+        encode(&previous, &Default::default()),
+        encode(&next, &Default::default()),
+    );
     let differ: Vec<_> = (0..6)
         .filter(|at| previous.hashes[*at] != next.hashes[*at])
         .collect();
@@ -370,12 +376,18 @@ fn format_1_fixtures_still_decode_and_keep_their_checksums() {
             .join("fixtures/v1")
             .join(name);
         if std::env::var_os("ANNULUS_WRITE_FIXTURES").is_some() && !path.exists() {
-            std::fs::write(&path, encode(&expected).message().encode_to_vec()).unwrap();
+            std::fs::write(
+                &path,
+                encode(&expected, &Default::default())
+                    .message()
+                    .encode_to_vec(),
+            )
+            .unwrap();
         }
         let bytes = std::fs::read(&path).unwrap();
         let message = v1::SnapshotBytes::decode(&bytes[..]).unwrap();
         assert_eq!(decode(&message).as_ref(), Ok(&expected), "{name}");
-        let encoded = encode(&expected);
+        let encoded = encode(&expected, &Default::default());
         assert_eq!(
             encoded.message().encode_to_vec(),
             bytes,
@@ -403,7 +415,7 @@ fn a_table_that_spans_several_sections_round_trips() {
         step: Step::Copying,
         target: target.collect(),
     });
-    let message = encode(&snapshot).message();
+    let message = encode(&snapshot, &Default::default()).message();
     assert_eq!(message.sections.len(), 1 + 3 + 4 + 3);
     assert_eq!(decode(&message), Ok(snapshot));
 }

@@ -291,26 +291,28 @@ impl std::fmt::Debug for Store {
     }
 }
 
-impl Store {
-    /// Opens or creates the store in `dir`, with the default options.
-    ///
-    /// # Errors
-    /// [`OpenError`].
-    pub fn open(dir: &Path) -> Result<Self, OpenError> {
-        Self::open_with(dir, &StoreOptions::default())
-    }
-
+impl StoreOptions {
     /// Opens or creates the store in `dir`. Blocks while the engine recovers. A directory of format 1 is
     /// converted first, which copies all its data.
     ///
     /// # Errors
     /// [`OpenError`].
-    pub fn open_with(dir: &Path, options: &StoreOptions) -> Result<Self, OpenError> {
+    pub fn open(&self, dir: &Path) -> Result<Store, OpenError> {
         annulus_util::create_private_dir(dir).map_err(|source| OpenError::io(dir, source))?;
-        let directory = Directory::lock(dir, options)?;
+        let directory = Directory::lock(dir, self)?;
         let store = directory.open()?;
         directory.disk.set_waits(true);
         Ok(store)
+    }
+}
+
+impl Store {
+    /// [`StoreOptions::open`] with the default options.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub fn open(dir: &Path) -> Result<Self, OpenError> {
+        StoreOptions::default().open(dir)
     }
 
     /// Opens or creates the store on a simulated disk. `pace` returns the duration of each sync. Writes

@@ -67,7 +67,7 @@ impl fmt::Debug for RedisNodeConfig {
     }
 }
 
-/// Optional settings for [`RedisNode::start_with`].
+/// Optional settings for [`RedisNode::start`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct RedisNodeOptions {
@@ -145,33 +145,7 @@ impl RedisNode {
     ///
     /// # Errors
     /// [`StartError`].
-    pub async fn start(config: RedisNodeConfig) -> Result<Self, StartError> {
-        Self::start_boxed(config, RedisNodeOptions::default()).await
-    }
-
-    /// As [`Self::start`]. `tls` protects connections to the control plane and between agents, but
-    /// not those to Redis. `limits` apply only with `tls`.
-    ///
-    /// # Errors
-    /// [`StartError`].
-    pub async fn start_secure(
-        config: RedisNodeConfig,
-        tls: Option<Tls>,
-        limits: Limits,
-    ) -> Result<Self, StartError> {
-        let options = RedisNodeOptions {
-            tls,
-            limits,
-            ..RedisNodeOptions::default()
-        };
-        Self::start_boxed(config, options).await
-    }
-
-    /// As [`Self::start`], with further settings.
-    ///
-    /// # Errors
-    /// [`StartError`].
-    pub async fn start_with(
+    pub async fn start(
         config: RedisNodeConfig,
         options: RedisNodeOptions,
     ) -> Result<Self, StartError> {

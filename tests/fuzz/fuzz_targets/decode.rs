@@ -37,7 +37,7 @@ static BASE: LazyLock<Base> = LazyLock::new(|| {
     old.layout.slots = slots;
     let mut new = old.clone();
     new.epoch = Epoch(2);
-    new.previous_checksum = encode(&old).checksum;
+    new.previous_checksum = encode(&old, &Default::default()).checksum;
     new.layout.slots.set(Slot(7), &[Handle(2), Handle(0)]);
     let [old_bytes, new_bytes] = [&old, &new].map(rings::seal);
     let held = |bytes, snapshot| Held { bytes, snapshot };
@@ -86,7 +86,7 @@ fn receive(bytes: &v1::SnapshotBytes) {
     let Ok(snapshot) = verify_and_decode(bytes, expect) else {
         return;
     };
-    let again = v1::SnapshotBytes::from(&encode(&snapshot));
+    let again = v1::SnapshotBytes::from(&encode(&snapshot, &Default::default()));
     let expect = Expect {
         cluster_id: None,
         ring: &BASE.ring,

@@ -256,7 +256,7 @@ impl Peek {
                     })
                 });
                 !ring.config.strategy.is_slots()
-                    || place::even_owners(&ring.slots, &candidates).is_empty()
+                    || place::even_owners(&ring.slots, &candidates, &[]).is_empty()
             })
         })
     }

@@ -76,7 +76,7 @@ impl ServerPlan {
             }),
         };
         let incoming = net::listen().await?;
-        let started = Server::start_with(config, wiring, incoming, net::local_address()).await;
+        let started = Server::start_on(config, wiring, incoming, net::local_address()).await;
         let server = match started {
             Ok(server) => server,
             // A full disk can fail startup. A server that never starts is caught by the final liveness

@@ -72,17 +72,20 @@ fn member(handle: u16, epoch: u64) -> Member {
 
 /// The bytes of [`ring`] at `epoch`, chained from epoch 1 on.
 pub fn bytes(epoch: u64) -> v1::SnapshotBytes {
-    (&encode(&chained(epoch))).into()
+    (&encode(&chained(epoch), &Default::default())).into()
 }
 
 /// [`ring`] at `epoch` with its predecessor's checksum.
 pub fn chained(epoch: u64) -> Snapshot {
     let mut previous = Checksum::default();
     for before in 1..epoch {
-        previous = encode(&Snapshot {
-            previous_checksum: previous,
-            ..ring(before)
-        })
+        previous = encode(
+            &Snapshot {
+                previous_checksum: previous,
+                ..ring(before)
+            },
+            &Default::default(),
+        )
         .checksum;
     }
     Snapshot {
@@ -92,7 +95,7 @@ pub fn chained(epoch: u64) -> Snapshot {
 }
 
 pub fn seal(snapshot: &Snapshot) -> v1::SnapshotBytes {
-    (&encode(snapshot)).into()
+    (&encode(snapshot, &Default::default())).into()
 }
 
 /// Recomputes the checksum of modified sections, as a buggy server would.

@@ -24,12 +24,14 @@ fn join(nodes: u16, bits: u8) -> [Snapshot; 3] {
     let table = initial_table(bits, &specs);
     let mut joined = specs.clone();
     joined.push((nodes, 0, 1));
-    let grown = assign(&table, &candidates(&joined)).expect("nodes have weight");
+    let grown = assign(&table, &candidates(&joined), &Default::default())
+        .expect("nodes have weight")
+        .table;
     let target = diff(&table, &grown);
     let before = snapshot(table.clone(), &specs, 42);
     let mut prepared = snapshot(table, &joined, 42);
     prepared.epoch = before.epoch.next();
-    prepared.previous_checksum = encode(&before).checksum;
+    prepared.previous_checksum = encode(&before, &Default::default()).checksum;
     prepared.transition = Some(Transition {
         replication: None,
         id: TransitionId(1),
@@ -38,7 +40,7 @@ fn join(nodes: u16, bits: u8) -> [Snapshot; 3] {
     });
     let mut settled = snapshot(grown, &joined, 42);
     settled.epoch = prepared.epoch.next();
-    settled.previous_checksum = encode(&prepared).checksum;
+    settled.previous_checksum = encode(&prepared, &Default::default()).checksum;
     [before, prepared, settled]
 }
 
@@ -52,7 +54,9 @@ pub fn expect(snapshot: &Snapshot) -> Expect<'_> {
 
 pub fn bytes(report: &mut Report, _quick: bool) {
     let epochs = join(120, 14);
-    let encoded = epochs.each_ref().map(encode);
+    let encoded = epochs
+        .each_ref()
+        .map(|snapshot| encode(snapshot, &Default::default()));
     let messages = encoded.each_ref().map(|encoded| encoded.message());
     // Each slot picks one of 40 nodes in each of three zones, in any of 6 orders.
     let entropy = (f64::from(40 * 40 * 40 * 6).log2() * f64::from(1 << 14) / 8.0).ceil();
@@ -88,7 +92,9 @@ pub fn compile(report: &mut Report, quick: bool) {
     let passes = if quick { 11 } else { 51 };
     for (nodes, bits, full_ms, delta_ms) in [(120, 14, 3.0, 0.6), (1_000, 16, 30.0, 5.0)] {
         let epochs = join(nodes, bits);
-        let messages = epochs.each_ref().map(|epoch| encode(epoch).message());
+        let messages = epochs
+            .each_ref()
+            .map(|epoch| encode(epoch, &Default::default()).message());
         let decode = || verify_and_decode(&messages[0], expect(&epochs[0])).expect("as encoded");
         let took = call_ms(passes, || {
             Lookup::compile(Arc::new(decode())).expect("the input is valid")

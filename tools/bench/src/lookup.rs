@@ -153,7 +153,7 @@ pub fn client_with(
 ) -> (tokio::runtime::Runtime, Client) {
     let folder = std::env::temp_dir().join(format!("annulus-bench-{}", std::process::id()));
     std::fs::create_dir_all(&folder).expect("a folder for temporary files");
-    let message = annulus_proto::snapshot::encode_with(snapshot, placement).message();
+    let message = annulus_proto::snapshot::encode(snapshot, placement).message();
     let file = folder.join(format!("{}.snapshot", snapshot.ring));
     std::fs::write(file, message.encode_to_vec()).expect("room for a snapshot");
     let runtime = tokio::runtime::Builder::new_current_thread()

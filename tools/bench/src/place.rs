@@ -49,7 +49,7 @@ fn off(counts: &[u64], shares: &[Share]) -> f64 {
 
 /// Applies primary rebalancing, and returns the number of handovers.
 fn even(table: &mut SlotTable, candidates: &[Candidate]) -> u64 {
-    let hand_overs = even_owners(table, candidates);
+    let hand_overs = even_owners(table, candidates, &[]);
     for (slot, successor) in &hand_overs {
         let (slot, successor) = (*slot, *successor);
         let mut list = table.list(slot).to_vec();
@@ -64,8 +64,13 @@ fn even(table: &mut SlotTable, candidates: &[Candidate]) -> u64 {
 /// Builds the table of a newly bootstrapped ring, with balanced owners.
 pub fn initial_table(bits: u8, specs: &[Spec]) -> SlotTable {
     let candidates = candidates(specs);
-    let mut table =
-        assign(&SlotTable::empty(bits, RF as u8), &candidates).expect("nodes have weight");
+    let mut table = assign(
+        &SlotTable::empty(bits, RF as u8),
+        &candidates,
+        &Default::default(),
+    )
+    .expect("nodes have weight")
+    .table;
     even(&mut table, &candidates);
     table
 }
@@ -104,7 +109,11 @@ fn change(table: &mut SlotTable, specs: &[Spec]) -> Change {
     let slots = table.slot_count() as u64;
     let candidates = candidates(specs);
     let (held, _) = counts(table, specs);
-    let (mut after, plan_ms) = cpu_ms(|| assign(table, &candidates).expect("nodes have weight"));
+    let (mut after, plan_ms) = cpu_ms(|| {
+        assign(table, &candidates, &Default::default())
+            .expect("nodes have weight")
+            .table
+    });
     let (replicas, owned) = counts(&after, specs);
     let owner_shares = bound::owners(specs, slots, &replicas);
     let least_handed = bound::least_hand_overs(specs, &owner_shares, &owned, slots);

@@ -3,7 +3,7 @@
 use annulus_client::Client;
 use annulus_proto::{
     delta::{self, Held},
-    snapshot::encode_with,
+    snapshot::encode,
 };
 use annulus_ring::{
     MemberState, Placement, SlotTable, Snapshot, Step, Strategy, Transition, TransitionId,
@@ -87,7 +87,7 @@ fn updates(report: &mut Report) {
         replication: None,
     });
     let epochs = [(&before, &old), (&prepared, &new), (&settled, &new)];
-    let messages = epochs.map(|(snapshot, placement)| encode_with(snapshot, placement).message());
+    let messages = epochs.map(|(snapshot, placement)| encode(snapshot, placement).message());
     report.row(
         "tokens: snapshot, 120 nodes x 256 tokens, 2^14 slots",
         messages[0].encoded_len() as f64,

@@ -138,7 +138,7 @@ impl Daemon {
             return super::until_signal(closing, survey).await;
         }
         let dial = self.dial.clone();
-        let admin = global.admin_over(dial.clone())?;
+        let admin = global.admin_over(dial.clone(), None)?;
         let mover = Mover::new(admin.clone(), self.config.clone(), performer);
         let watcher = self.watch(&dial)?;
         let health = Health::new(Default::default());

@@ -166,7 +166,7 @@ pub(super) async fn disks(admin: &Admin, call: &Call, name: &RingName) -> (Disks
             let (ring, reports, now_ms) = (view.ring(), view.reports()?, context.clock.now_ms());
             Some(match ring.capabilities().has_movers {
                 true => (
-                    Disks::of_stores_with(ring, &view.totals, reports, now_ms),
+                    Disks::of_stores(ring, &view.totals, reports, now_ms),
                     reports.movers.sizes.slot_bytes(now_ms).to_vec(),
                 ),
                 false => (Disks::of(ring, reports), Vec::new()),

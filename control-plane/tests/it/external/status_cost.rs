@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, num::NonZeroU32};
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{RingState, Spans};
 use annulus_ring::{Availability, Handle, RingName, Slot};
 
@@ -130,7 +131,7 @@ impl Client {
             }
         }
         assert_eq!(outages, BTreeMap::new());
-        for warning in ring.warnings() {
+        for warning in ring.warnings(&SlotTotals::new(&ring)) {
             assert!(status.warnings.contains(&warning), "{warning}");
         }
         let series = format!("annulus_unavailable_ranges{{ring=\"x\"}} {unavailable}.0\n");

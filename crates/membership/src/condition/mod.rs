@@ -132,22 +132,10 @@ impl Condition {
     }
 }
 
-/// A ring's conditions: those of the whole ring first, and the running step's blockers last.
-/// O(slots x rf).
+/// A ring's conditions: those of the whole ring first, and the running step's blockers last. Walks the slots only for
+/// what agents report, such as a fault or the progress of a transition.
 #[must_use]
 pub fn conditions(
-    state: &State,
-    ring: &RingState,
-    reports: &Reports,
-    now_ms: u64,
-) -> Vec<Condition> {
-    conditions_with(state, ring, &SlotTotals::new(ring), reports, now_ms)
-}
-
-/// [`conditions`], from totals that the caller keeps. It then walks the slots only for what agents report, such as a
-/// fault or the progress of a transition.
-#[must_use]
-pub fn conditions_with(
     state: &State,
     ring: &RingState,
     totals: &SlotTotals,
@@ -223,7 +211,7 @@ pub fn sentences(conditions: &[Condition]) -> Vec<String> {
 /// The [`sentences`] of a ring's [`conditions`], except those about cleanup. Empty when the ring waits for nothing.
 #[must_use]
 pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<String> {
-    let mut found = conditions(state, ring, reports, now_ms);
+    let mut found = conditions(state, ring, &SlotTotals::new(ring), reports, now_ms);
     found.retain(|condition| {
         !condition.is_reset() && !condition.is_cleanup() && !condition.is_missing_keys()
     });

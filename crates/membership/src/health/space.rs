@@ -105,13 +105,7 @@ impl Disks {
 
     /// The stores of an external ring that movers have measured lately. Empty unless each slot's size is known.
     #[must_use]
-    pub fn of_stores(ring: &RingState, reports: &Reports, now_ms: u64) -> Self {
-        Self::of_stores_with(ring, &SlotTotals::new(ring), reports, now_ms)
-    }
-
-    /// [`Self::of_stores`], from totals that the caller keeps.
-    #[must_use]
-    pub fn of_stores_with(
+    pub fn of_stores(
         ring: &RingState,
         totals: &SlotTotals,
         reports: &Reports,

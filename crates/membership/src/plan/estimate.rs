@@ -10,6 +10,7 @@ use crate::{
     health::space::Disks,
     model::RingState,
     reports::{Held, NodeReport, Reports},
+    rules::totals::SlotTotals,
 };
 
 /// The parts of the nodes' reports that plans need, small enough to copy cheaply.
@@ -75,7 +76,7 @@ impl Facts {
     #[must_use]
     pub fn of_stores(ring: &RingState, reports: &Reports, now_ms: u64) -> Self {
         let sizes = &reports.movers.sizes;
-        let facts = Disks::of_stores(ring, reports, now_ms)
+        let facts = Disks::of_stores(ring, &SlotTotals::new(ring), reports, now_ms)
             .0
             .into_iter()
             .filter_map(|(node, disk)| {

@@ -137,7 +137,7 @@ impl SlotMap {
         }
         let mut notes = Vec::new();
         if used < count {
-            let filled = place::assign(&table, &candidates)?;
+            let filled = place::assign(&table, &candidates, &place::Rules::default())?.table;
             for slot in filled.slots().skip(used) {
                 table.set(slot, filled.list(slot));
             }
@@ -210,7 +210,7 @@ impl SlotMap {
 }
 
 fn balance_note(table: &SlotTable, candidates: &[Candidate]) -> Result<String, Rejection> {
-    let balanced = place::assign(table, candidates)?;
+    let balanced = place::assign(table, candidates, &place::Rules::default())?.table;
     let moves = |slot: &Slot| {
         balanced
             .list(*slot)

@@ -508,7 +508,7 @@ fn hand_overs(ring: &RingState, plan: &Plan, moves: &Moves, table: &SlotTable) -
         .map(|ranges| ranges.div_ceil(MAX_HANDOVER_SLOTS));
     let rebalanced = match plan.strategy(ring.config.strategy) {
         Strategy::Slots if ring.balances_load() => 0,
-        Strategy::Slots => place::even_owners(table, &plan.candidates()).len(),
+        Strategy::Slots => place::even_owners(table, &plan.candidates(), &[]).len(),
         Strategy::Jump => 0,
         strategy => {
             let nodes: Vec<_> = plan.holders.iter().map(Into::into).collect();

@@ -180,14 +180,14 @@ pub(crate) fn assign(
     rules: &Rules,
 ) -> Result<Assigned, AssignError> {
     if ring.config.replication.rf > 1 || rules.rf > Some(1) || !ring.balances_load() {
-        return place::assign_with(table, candidates, rules);
+        return place::assign(table, candidates, rules);
     }
     // Pinned slots move first, or as many others would move the opposite way.
     let mut table = table.clone();
     for pin in rules.pins.iter().chain(&rules.owners) {
         table.set(pin.slot, &[pin.handle]);
     }
-    place::assign_with(&table, &weighted_by_count(ring, &table, candidates), rules)
+    place::assign(&table, &weighted_by_count(ring, &table, candidates), rules)
 }
 
 /// The candidates, with each weight scaled by the slots that the node now has per unit of weight.

@@ -170,7 +170,7 @@ impl Fold {
                     rf: Some(rf),
                     ..Default::default()
                 };
-                place::assign_with(origin, &self.candidates, &rules)?.table
+                place::assign(origin, &self.candidates, &rules)?.table
             }
             None => {
                 let holders = crate::rules::planning::holders(ring, self);

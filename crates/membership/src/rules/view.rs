@@ -204,13 +204,7 @@ impl RingState {
 
     /// Warnings for operators about balance, zone spread and replication, one sentence each.
     #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
-        self.warnings_with(&SlotTotals::new(self))
-    }
-
-    /// [`Self::warnings`], from totals that the caller keeps.
-    #[must_use]
-    pub fn warnings_with(&self, totals: &SlotTotals) -> Vec<String> {
+    pub fn warnings(&self, totals: &SlotTotals) -> Vec<String> {
         if !self.founded {
             return Vec::new();
         }

@@ -1,5 +1,6 @@
 //! What holds an automatic removal back, and what a ring remembers of one.
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{
     AutoRemoval, MAX_AUTO_REMOVALS, REMOVAL_COUNTS_MS, REMOVAL_NOTICE_MS, RingCommand, WarmUp,
     condition::{Code, conditions, removal_notices},
@@ -47,6 +48,7 @@ fn sentence(world: &World, code: Code) -> String {
     let found = conditions(
         &world.state,
         world.ring_state(),
+        &SlotTotals::new(world.ring_state()),
         &world.reports,
         world.now_ms,
     );

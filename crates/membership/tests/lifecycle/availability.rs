@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{
     Change, ChangePhase, Outage, OutageCause, Report, RingCommand, WarmUp,
     condition::{Code, Since, conditions},
@@ -288,6 +289,7 @@ fn every_kind_of_slot_outage_reports_when_it_began() {
         let found = conditions(
             &world.state,
             world.ring_state(),
+            &SlotTotals::new(world.ring_state()),
             &world.reports,
             world.now_ms,
         );

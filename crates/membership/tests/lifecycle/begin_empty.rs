@@ -1,5 +1,6 @@
 //! Slots that lost every replica: which nodes may restart them empty, and on what evidence.
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{
     Change, EvidenceFault, ForcedRemoval, NodeEvidence, PinKind, Rejection, RingCommand, RingState,
     Spans, TargetFault, next_step, removal::AtRisk,
@@ -136,7 +137,7 @@ fn an_unsatisfied_pin_causes_a_warning() {
     world.run_to_rest();
     let mut ring = world.ring_state().clone();
     let response = |ring: &RingState| {
-        let warnings = ring.warnings();
+        let warnings = ring.warnings(&SlotTotals::new(ring));
         let of_pins = warnings.iter().filter(|text| text.contains("pinned to a"));
         of_pins.cloned().collect::<Vec<_>>()
     };

@@ -1,5 +1,6 @@
 //! What an operator is told, and what the leader does by itself, when a dead node's peers are down or old.
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{
     Change, ForcedRemoval, MIN_AUTO_REMOVE_MS, Report, RingCommand, Spans,
     at_risk_from_old_replicas, check_rebuild_sources,
@@ -153,6 +154,7 @@ fn with_two_dead_nodes_the_advice_names_the_one_that_was_not_declared_dead() {
     let found = conditions(
         &world.state,
         world.ring_state(),
+        &SlotTotals::new(world.ring_state()),
         &world.reports,
         world.now_ms,
     );

@@ -1,5 +1,6 @@
 //! What the leader does about the problems that agents report.
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{
     WarmUp,
     condition::{Code, conditions},
@@ -67,6 +68,7 @@ fn a_cache_join_waits_while_a_node_reports_a_blocking_problem_but_not_for_a_warn
         let found = conditions(
             &world.state,
             world.ring_state(),
+            &SlotTotals::new(world.ring_state()),
             &world.reports,
             world.now_ms,
         );

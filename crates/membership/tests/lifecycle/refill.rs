@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{
     Change, ChangePhase, ForcedRemoval, PinKind, Rejection, RingCommand, Spans, WarmUp,
     balance::Cause,
@@ -94,6 +95,7 @@ fn reports(world: &World, code: Code) -> bool {
     let found = conditions(
         &world.state,
         world.ring_state(),
+        &SlotTotals::new(world.ring_state()),
         &world.reports,
         world.now_ms,
     );

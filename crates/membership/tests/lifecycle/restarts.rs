@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{
     ChangePhase, HandOver, OutageCause, Rejection, Report, RingCommand, RingConfig, WarmUp,
     condition::{Code, conditions},
@@ -419,7 +420,13 @@ fn an_empty_directory_replaces_a_member_only_after_an_operator_declares_the_loss
 
 fn has_condition(world: &World, code: Code) -> bool {
     let ring = world.ring_state();
-    let found = conditions(&world.state, ring, &world.reports, world.now_ms);
+    let found = conditions(
+        &world.state,
+        ring,
+        &SlotTotals::new(ring),
+        &world.reports,
+        world.now_ms,
+    );
     found.iter().any(|condition| condition.code() == code)
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{
     Change, ChangeId, ChangePhase, Evidence, ForcedRemoval, PinKind, Rejection, RingCommand,
     RingConfig, Spans, WarmUp, reports::WarmUpLoss,
@@ -267,7 +268,10 @@ fn status_neither_counts_a_dead_source_nor_asks_twice_for_a_removal() {
     world.falls_silent(&id("c"));
     world.falls_silent(&id("d"));
     run(&mut world, 13_000, |_, _| ());
-    let warnings = world.ring_state().warnings().concat();
+    let warnings = world
+        .ring_state()
+        .warnings(&SlotTotals::new(world.ring_state()))
+        .concat();
     assert!(!warnings.contains("down"), "{warnings}");
     let is_suspended = |world: &World| {
         let waits = annulus_membership::waiting_for(

@@ -1,5 +1,6 @@
 //! Changes that do not fit on a disk, and nodes whose disks are full.
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{
     Change, ForcedRemoval, MIN_AUTO_REMOVE_MS, OutageCause, Report, RingCommand,
     condition::{Code, conditions},
@@ -62,6 +63,7 @@ fn codes(world: &World) -> Vec<Code> {
     let found = conditions(
         &world.state,
         world.ring_state(),
+        &SlotTotals::new(world.ring_state()),
         &world.reports,
         world.now_ms,
     );

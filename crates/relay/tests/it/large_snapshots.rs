@@ -85,7 +85,7 @@ async fn the_largest_snapshots_reach_clients_directly_and_through_a_relay() {
         let test_publisher = TestPublisher::open(&snapshot).await;
         let (upstream, bytes) = (
             test_publisher.endpoint.clone(),
-            v1::SnapshotBytes::from(&encode(&snapshot)),
+            v1::SnapshotBytes::from(&encode(&snapshot, &Default::default())),
         );
         let len = bytes.encoded_len();
         println!("{what}: {len} bytes");

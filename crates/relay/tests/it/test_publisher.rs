@@ -77,7 +77,7 @@ impl TestPublisher {
 
     /// Publishes a snapshot and returns its checksum, for the next snapshot's `previous_checksum`.
     pub fn offer(&self, snapshot: &Snapshot) -> Checksum {
-        let encoded = encode(snapshot);
+        let encoded = encode(snapshot, &Default::default());
         let place = (snapshot.generation, snapshot.epoch);
         let hub = &self.publisher().hub;
         hub.offer(&snapshot.ring, place, (&encoded).into(), None);

@@ -71,7 +71,7 @@ pub(super) fn finish(current: &SlotTable, work: &Work<'_>) -> SlotTable {
     table
 }
 
-/// See [`super::even_owners_with`].
+/// See [`super::even_owners`].
 pub(super) fn even(table: &SlotTable, nodes: &[Node], pinned: &[Pin]) -> Vec<(Slot, Handle)> {
     let index = index_by_handle(nodes);
     let known = |handle: &Handle| *index.get(handle.index())?;

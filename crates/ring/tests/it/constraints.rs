@@ -4,8 +4,7 @@ use crate::common::*;
 use annulus_ring::{
     Handle, Slot, SlotTable,
     place::{
-        AssignError, MAX_STEPS, Pin, Rules, ZoneSpread, assign_with, check_pins, even_owners_with,
-        shortfall,
+        self, AssignError, MAX_STEPS, Pin, Rules, ZoneSpread, check_pins, even_owners, shortfall,
     },
 };
 use proptest::{prelude::*, sample::Index};
@@ -45,7 +44,7 @@ proptest! {
         pins.sort_unstable();
         pins.dedup_by_key(|pin| pin.slot);
         let rules = pinned(&pins);
-        let after = assign_with(&before, &candidates(&specs), &rules).unwrap();
+        let after = place::assign(&before, &candidates(&specs), &rules).unwrap();
         for pin in &pins {
             prop_assert!(after.table.list(pin.slot).contains(&pin.handle), "{:?}", pin);
         }
@@ -53,7 +52,7 @@ proptest! {
         prop_assert_eq!((short.unspread, short.short > 0), (0, specs.len() < usize::from(rf)));
         prop_assert!(after.steps < MAX_STEPS);
         // A second run changes nothing, and without pins the result equals that of `assign`.
-        prop_assert_eq!(&assign_with(&after.table, &candidates(&specs), &rules).unwrap().table, &after.table);
+        prop_assert_eq!(&place::assign(&after.table, &candidates(&specs), &rules).unwrap().table, &after.table);
         if pins.is_empty() {
             prop_assert_eq!(&after.table, &assign(&before, &specs));
         }
@@ -69,7 +68,7 @@ proptest! {
         let rules = Rules { spread: ZoneSpread::Hard, ..Rules::default() };
         // Start both from an empty table and from one that may have two replicas in a zone.
         for before in [SlotTable::empty(5, rf), bootstrapped(5, rf, &specs)] {
-            let table = assign_with(&before, &candidates(&specs), &rules).unwrap().table;
+            let table = place::assign(&before, &candidates(&specs), &rules).unwrap().table;
             for slot in table.slots() {
                 let mut found = zones_of(table.list(slot), &specs);
                 prop_assert_eq!(found.len(), sizes.len().min(rf.into()));
@@ -102,7 +101,7 @@ fn an_unsatisfiable_pin_is_rejected() {
     let refused = |pins: &[Pin]| {
         let mut drained = specs.clone();
         drained.push((6, 0, 0));
-        assign_with(&table, &candidates(&drained), &pinned(pins)).unwrap_err()
+        place::assign(&table, &candidates(&drained), &pinned(pins)).unwrap_err()
     };
     for pins in [
         &[pin(16, 0)][..],
@@ -123,7 +122,7 @@ fn an_unsatisfiable_pin_is_rejected() {
     }
     // One pin in each of the three zones is allowed.
     let all = [pin(0, 0), pin(0, 1), pin(0, 5)];
-    let table = assign_with(&table, &candidates(&specs), &pinned(&all))
+    let table = place::assign(&table, &candidates(&specs), &pinned(&all))
         .unwrap()
         .table;
     let mut found = list(&table, 0);
@@ -143,7 +142,7 @@ fn planning_a_large_ring_takes_a_linear_number_of_steps() {
     let before = bootstrapped(14, 3, &specs);
     let mut plan = |change: &dyn Fn(&mut Vec<Spec>)| {
         change(&mut specs);
-        assign_with(&before, &candidates(&specs), &Rules::default())
+        place::assign(&before, &candidates(&specs), &Rules::default())
             .unwrap()
             .steps
     };
@@ -178,7 +177,7 @@ fn a_pinned_owner_gets_its_slots_and_other_owners_stay_balanced() {
         ..Rules::default()
     };
     // The pinned node joins every replica set, but becomes the owner only where the old owner left.
-    let mut table = assign_with(&before, &candidates(&specs), &rules)
+    let mut table = place::assign(&before, &candidates(&specs), &rules)
         .unwrap()
         .table;
     for slot in (0..8).map(Slot) {
@@ -190,7 +189,7 @@ fn a_pinned_owner_gets_its_slots_and_other_owners_stay_balanced() {
     }
     let mut rounds = 0;
     loop {
-        let hand_overs = even_owners_with(&table, &candidates(&specs), &owners);
+        let hand_overs = even_owners(&table, &candidates(&specs), &owners);
         if hand_overs.is_empty() {
             break;
         }
@@ -225,7 +224,7 @@ fn a_pinned_owner_gets_its_slots_and_other_owners_stay_balanced() {
         owners: first.clone(),
         ..Rules::default()
     };
-    let after = assign_with(&table, &candidates(&left), &rules)
+    let after = place::assign(&table, &candidates(&left), &rules)
         .unwrap()
         .table;
     assert_eq!(after.list(Slot(0))[0], first[0].handle);
@@ -264,7 +263,7 @@ proptest! {
         let specs = equal(zones, per_zone);
         let before = bootstrapped(6, from, &specs);
         let rules = Rules { rf: Some(to), ..Rules::default() };
-        let after = assign_with(&before, &candidates(&specs), &rules).unwrap().table;
+        let after = place::assign(&before, &candidates(&specs), &rules).unwrap().table;
         prop_assert_eq!(after.rf(), to);
         let length = usize::from(to).min(specs.len());
         let short = shortfall(&after, &candidates(&specs));

@@ -30,7 +30,7 @@ fn table(lists: &[Vec<u16>]) -> SlotTable {
 
 /// The batch for the first (owner, successor) pair.
 fn first_batch(table: &SlotTable, candidates: &[Candidate]) -> Vec<(Slot, Handle)> {
-    let moves = place::even_owners_with(table, candidates, &[]);
+    let moves = place::even_owners(table, candidates, &[]);
     let mut by_pair: BTreeMap<(Handle, Handle), Vec<(Slot, Handle)>> = BTreeMap::new();
     for (slot, to) in &moves {
         let pair = (table.list(*slot)[0], *to);
@@ -72,7 +72,7 @@ fn primary_rebalancing_never_swaps_slots_between_two_nodes() {
     ];
     let lists: Vec<Vec<u16>> = lists.iter().map(|list| list.to_vec()).collect();
     let table = table(&lists);
-    let moves = place::even_owners_with(&table, &candidates(&[100; 5]), &[]);
+    let moves = place::even_owners(&table, &candidates(&[100; 5]), &[]);
     assert!(!moves.is_empty());
     for (slot, to) in &moves {
         let back = moves

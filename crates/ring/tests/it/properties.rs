@@ -3,7 +3,7 @@
 use crate::common::*;
 use annulus_ring::{
     Handle, Lookup, Slot, SlotTable, TokenRange,
-    place::{assign as try_assign, even_owners, shortfall},
+    place::{even_owners, shortfall},
     placement::{apply, diff},
 };
 use proptest::{prelude::*, sample::Index};
@@ -185,8 +185,8 @@ proptest! {
         let table = assign(&start, &specs);
         prop_assert_eq!(&assign(&start, &shuffled), &table);
         prop_assert_eq!(
-            even_owners(&start, &candidates(&specs)),
-            even_owners(&start, &candidates(&shuffled))
+            even_owners(&start, &candidates(&specs), &[]),
+            even_owners(&start, &candidates(&shuffled), &[])
         );
     }
 
@@ -226,10 +226,10 @@ proptest! {
             list.rotate_left(by);
             table.set(slot, &list);
         }
-        let found = try_assign(&table, &candidates(&before)).unwrap();
+        let found = assign(&table, &before);
         prop_assert_eq!(&found, &table, "owners are none of assign's business while they stay");
 
-        let hand_overs = even_owners(&table, &candidates(&after));
+        let hand_overs = even_owners(&table, &candidates(&after), &[]);
         prop_assert!(hand_overs.windows(2).all(|pair| pair[0].0 < pair[1].0), "in order of slot");
         for (slot, successor) in &hand_overs {
             let mut list = table.list(*slot).to_vec();
@@ -238,7 +238,7 @@ proptest! {
             list.swap(0, at.unwrap());
             table.set(*slot, &list);
         }
-        prop_assert_eq!(even_owners(&table, &candidates(&after)), vec![]);
+        prop_assert_eq!(even_owners(&table, &candidates(&after), &[]), vec![]);
         let counts = owners(&table);
         let owned = |spec: &Spec| u64::from(counts.get(&spec.0).copied().unwrap_or(0));
         for slot in table.slots() {
@@ -286,7 +286,7 @@ proptest! {
                     specs[at].2 = weight;
                 }
                 Change::EvenOwners => {
-                    for (slot, successor) in even_owners(&table, &candidates(&specs)) {
+                    for (slot, successor) in even_owners(&table, &candidates(&specs), &[]) {
                         let mut list = table.list(slot).to_vec();
                         let at = list.iter().position(|handle| *handle == successor).unwrap();
                         list[..=at].rotate_right(1);

@@ -11,6 +11,13 @@ use annulus_ring::{
     placement::{diff, movement},
 };
 
+fn try_assign(
+    table: &SlotTable,
+    candidates: &[place::Candidate],
+) -> Result<SlotTable, AssignError> {
+    Ok(place::assign(table, candidates, &place::Rules::default())?.table)
+}
+
 /// Ten nodes of mixed weights in three zones give the same table in any order.
 #[test]
 fn node_order_does_not_affect_the_slot_table() {
@@ -62,9 +69,9 @@ fn a_node_of_weight_zero_holds_no_slots() {
     assert_eq!(replicas(&table).get(&3), None);
 
     let nobody = [(0, 0, 0), (1, 1, 0), (2, 2, 0)];
-    let refused = place::assign(&table, &candidates(&nobody));
+    let refused = try_assign(&table, &candidates(&nobody));
     assert_eq!(refused, Err(AssignError::NoEligibleNode));
-    assert_eq!(place::assign(&table, &[]), Err(AssignError::NoEligibleNode));
+    assert_eq!(try_assign(&table, &[]), Err(AssignError::NoEligibleNode));
     assert!(Weight::new(MAX_WEIGHT).is_some() && Weight::new(MAX_WEIGHT + 1).is_none());
 }
 
@@ -93,15 +100,15 @@ fn duplicate_or_reserved_handles_are_rejected() {
     let table = SlotTable::empty(4, 2);
     let twice = candidates(&[(1, 0, 1), (1, 1, 1)]);
     assert_eq!(
-        place::assign(&table, &twice),
+        try_assign(&table, &twice),
         Err(AssignError::Handle { handle: 1 })
     );
     let padding = candidates(&[(u16::MAX, 0, 1)]);
     assert_eq!(
-        place::assign(&table, &padding),
+        try_assign(&table, &padding),
         Err(AssignError::Handle { handle: u16::MAX })
     );
-    assert!(place::even_owners(&table, &twice).is_empty());
+    assert!(place::even_owners(&table, &twice, &[]).is_empty());
 }
 
 /// A ring without members, or with only zero weights, returns an error instead of a route.
@@ -161,7 +168,7 @@ fn every_node_but_the_last_can_be_removed() {
     assert_eq!(assign(&table, &specs), table);
     let one = assign(&table, &specs[..1]);
     assert!(one.slots().all(|slot| one.list(slot) == [Handle(0)]));
-    assert_eq!(place::assign(&one, &[]), Err(AssignError::NoEligibleNode));
+    assert_eq!(try_assign(&one, &[]), Err(AssignError::NoEligibleNode));
 }
 
 /// Zones of 1, 1 and 4 nodes get one replica each, even if the four nodes weigh ten times as much.
@@ -237,7 +244,7 @@ fn an_eleventh_node_takes_an_eleventh_of_the_replicas() {
     let share = (3 << 12) / 11;
     assert_eq!(moved(&before, &after), share);
 
-    let hand_overs = place::even_owners(&after, &candidates(&specs));
+    let hand_overs = place::even_owners(&after, &candidates(&specs), &[]);
     let share = (1 << 12) / 11;
     assert!(
         hand_overs.len().abs_diff(share) <= 1,

@@ -270,7 +270,7 @@ impl Refusals<'_> {
             let mut next = base.snapshot.clone();
             next.epoch = next.epoch.next();
             next.previous_checksum = Checksum(base.bytes.checksum[..].try_into().unwrap());
-            let mut bytes = encode(&next).message();
+            let mut bytes = encode(&next, &Default::default()).message();
             let held = base.held();
             let mut delta = delta::between(
                 held,

@@ -103,12 +103,16 @@ impl<'a> Refusals<'a> {
     pub fn invalid_snapshot(&mut self, name: &str, corrupt: impl Fn(&mut Snapshot)) {
         let mut snapshot = small();
         corrupt(&mut snapshot);
-        self.first("sense", name, encode(&snapshot).message());
+        self.first(
+            "sense",
+            name,
+            encode(&snapshot, &Default::default()).message(),
+        );
     }
 
     /// Corruption in transit, which the checksum must catch before any other check.
     fn damage(&mut self) {
-        let good = encode(&small()).message();
+        let good = encode(&small(), &Default::default()).message();
         let with = |corrupt: &dyn Fn(&mut v1::SnapshotBytes)| {
             let mut bytes = good.clone();
             corrupt(&mut bytes);
@@ -204,10 +208,10 @@ impl<'a> Refusals<'a> {
     fn foreign_and_old(&mut self) {
         let after = |change: &dyn Fn(&mut Snapshot)| {
             let mut snapshot = small();
-            snapshot.previous_checksum = encode(&small()).checksum;
+            snapshot.previous_checksum = encode(&small(), &Default::default()).checksum;
             snapshot.epoch = Epoch(8);
             change(&mut snapshot);
-            encode(&snapshot).message()
+            encode(&snapshot, &Default::default()).message()
         };
         let own = self.rings.named(HELD).bytes.clone();
         self.next(
@@ -371,7 +375,7 @@ pub fn corrupt_and_rehash(
     snapshot: &Snapshot,
     corrupt: impl Fn(&mut v1::SnapshotBytes),
 ) -> v1::SnapshotBytes {
-    let mut bytes = encode(snapshot).message();
+    let mut bytes = encode(snapshot, &Default::default()).message();
     corrupt(&mut bytes);
     bytes.checksum = checksum_of(&bytes);
     bytes

@@ -59,7 +59,11 @@ impl Rings {
 
     fn begin(&mut self, history: &'static str, name: &str, snapshot: Snapshot) {
         self.history = history;
-        self.push(name, encode(&snapshot).message(), snapshot);
+        self.push(
+            name,
+            encode(&snapshot, &Default::default()).message(),
+            snapshot,
+        );
     }
 
     fn push(&mut self, name: &str, bytes: v1::SnapshotBytes, snapshot: Snapshot) {
@@ -80,7 +84,7 @@ impl Rings {
         next.previous_checksum = Checksum(last.bytes.checksum[..].try_into().unwrap());
         next.created_at_ms += 1_500;
         change(&mut next);
-        let bytes = encode(&next).message();
+        let bytes = encode(&next, &Default::default()).message();
         self.push(name, bytes, next);
     }
 
@@ -508,7 +512,7 @@ impl Rings {
         ring: &Snapshot,
         corrupt: impl FnOnce(&mut v1::SnapshotBytes),
     ) {
-        let mut bytes = encode(ring).message();
+        let mut bytes = encode(ring, &Default::default()).message();
         corrupt(&mut bytes);
         bytes.checksum = common::checksum_of(&bytes);
         let expect = Expect {
@@ -592,7 +596,9 @@ fn assigned(snapshot: &Snapshot, counts: impl Fn(&Member) -> bool) -> SlotTable 
         weight: member.weight,
     };
     let candidates: Vec<_> = members.map(candidate).collect();
-    assign(&snapshot.layout.slots, &candidates).unwrap()
+    assign(&snapshot.layout.slots, &candidates, &Default::default())
+        .unwrap()
+        .table
 }
 
 /// Starts a transition to the table for the members that `counts` accepts.

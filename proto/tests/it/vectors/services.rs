@@ -2,7 +2,7 @@
 
 use annulus_proto::{
     delta::{self, Held},
-    snapshot::{encode_with, services, verify_and_decode},
+    snapshot::{encode, services, verify_and_decode},
     v1,
 };
 use annulus_ring::{Checksum, Endpoint, HashName, Lookup, Placement, Snapshot};
@@ -50,7 +50,7 @@ fn encoded(ring: &Snapshot, count: usize) -> v1::SnapshotBytes {
         let service = Endpoint::new(format!("{}.example:6379", member.node_id)).unwrap();
         placement.services.insert(member.node_id.clone(), service);
     }
-    encode_with(ring, &placement).message()
+    encode(ring, &placement).message()
 }
 
 pub fn vectors() -> String {

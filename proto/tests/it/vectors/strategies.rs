@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_proto::{
     delta::{self, Held},
-    snapshot::{encode_with, placement, verify_and_decode},
+    snapshot::{encode, placement, verify_and_decode},
     v1,
 };
 use annulus_ring::{
@@ -40,7 +40,7 @@ impl Published {
             }
         }
         Self {
-            bytes: encode_with(snapshot, &placement).message(),
+            bytes: encode(snapshot, &placement).message(),
             snapshot: snapshot.clone(),
             placement,
         }

@@ -371,7 +371,7 @@ async fn open_store(config: &KvConfig, mut options: StoreOptions) -> Result<Stor
     let opened = tokio::task::spawn_blocking(move || {
         let saved = || annulus_agent::saved_key_hash(&dir.join(AGENT_DIR), &ring);
         options.key_hash = options.key_hash.or_else(saved);
-        Store::open_with(&dir, &options)
+        options.open(&dir)
     });
     opened.await.map_err(|error| OpenError::Io {
         path: config.dir.display().to_string(),

@@ -55,7 +55,7 @@ fn open(engine: EngineKind, dir: &Path) -> Result<Store, super::OpenError> {
         memory_bytes: Some(MIN_MEMORY_BYTES),
         ..StoreOptions::default()
     };
-    Store::open_with(dir, &options)
+    options.open(dir)
 }
 
 impl Lab for KvLab {

@@ -67,7 +67,7 @@ fn open_on(engine: EngineKind, dir: &Path) -> Store {
         memory_bytes: Some(0),
         ..StoreOptions::default()
     };
-    Store::open_with(dir, &options).unwrap()
+    options.open(dir).unwrap()
 }
 
 /// A temporary directory, in memory if possible, for tests that would mostly wait for syncs.

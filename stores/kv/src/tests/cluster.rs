@@ -212,7 +212,7 @@ impl Cluster {
     }
 
     pub fn publish_to_clients(&self) {
-        let message = snapshot::encode(&self.snapshot).message();
+        let message = snapshot::encode(&self.snapshot, &Default::default()).message();
         self.published
             .send_replace(Some((self.snapshot.epoch, message)));
     }
@@ -246,7 +246,8 @@ impl Cluster {
 
     /// Advances the epoch and marks `slots` as changed. If `reign`, they start a new ownership term.
     pub fn next_epoch(&mut self, slots: &[Slot], reign: bool) {
-        self.snapshot.previous_checksum = snapshot::encode(&self.snapshot).checksum;
+        self.snapshot.previous_checksum =
+            snapshot::encode(&self.snapshot, &Default::default()).checksum;
         self.snapshot.epoch = self.snapshot.epoch.next();
         for slot in slots {
             self.last_changes[slot.index()] = self.snapshot.epoch;

@@ -115,18 +115,21 @@ impl Fleet {
     }
 
     async fn node(&mut self, name: &'static str, redis: Redis) {
-        let node = RedisNode::start(RedisNodeConfig {
-            dir: self.dir.path().join(name),
-            ring: RingName::new(RING).unwrap(),
-            node_id: NodeId::new(name).unwrap(),
-            zone: Zone::new("z").unwrap(),
-            weight: Weight::new(100).unwrap(),
-            listen: "127.0.0.1:0".parse().unwrap(),
-            advertise: None,
-            server: redis.address.clone(),
-            control: vec![self.endpoint()],
-            copy_limits: crate::CopyLimits::default(),
-        })
+        let node = RedisNode::start(
+            RedisNodeConfig {
+                dir: self.dir.path().join(name),
+                ring: RingName::new(RING).unwrap(),
+                node_id: NodeId::new(name).unwrap(),
+                zone: Zone::new("z").unwrap(),
+                weight: Weight::new(100).unwrap(),
+                listen: "127.0.0.1:0".parse().unwrap(),
+                advertise: None,
+                server: redis.address.clone(),
+                control: vec![self.endpoint()],
+                copy_limits: crate::CopyLimits::default(),
+            },
+            Default::default(),
+        )
         .await
         .unwrap();
         let start = Instant::now();
@@ -223,18 +226,21 @@ fn all_found(
 #[tokio::test]
 async fn a_wildcard_listen_address_needs_an_advertised_address() {
     let dir = tempfile::tempdir().unwrap();
-    let started = RedisNode::start(RedisNodeConfig {
-        dir: dir.path().to_owned(),
-        ring: RingName::new(RING).unwrap(),
-        node_id: NodeId::new("n1").unwrap(),
-        zone: Zone::new("z").unwrap(),
-        weight: Weight::new(100).unwrap(),
-        listen: "0.0.0.0:0".parse().unwrap(),
-        advertise: None,
-        server: "127.0.0.1:1".to_owned(),
-        control: vec![Endpoint::new("127.0.0.1:2").unwrap()],
-        copy_limits: crate::CopyLimits::default(),
-    });
+    let started = RedisNode::start(
+        RedisNodeConfig {
+            dir: dir.path().to_owned(),
+            ring: RingName::new(RING).unwrap(),
+            node_id: NodeId::new("n1").unwrap(),
+            zone: Zone::new("z").unwrap(),
+            weight: Weight::new(100).unwrap(),
+            listen: "0.0.0.0:0".parse().unwrap(),
+            advertise: None,
+            server: "127.0.0.1:1".to_owned(),
+            control: vec![Endpoint::new("127.0.0.1:2").unwrap()],
+            copy_limits: crate::CopyLimits::default(),
+        },
+        Default::default(),
+    );
     let refused = started.await.unwrap_err().to_string();
     assert!(refused.contains("set advertise"), "{refused}");
 }

@@ -3,7 +3,7 @@
 use annulus_client::{Channels, Dial};
 use annulus_proto::v1::{IdentifyRequest, peer_client::PeerClient};
 use annulus_ring::{Endpoint, NodeId, RingName, Weight, Zone};
-use annulus_security::{Authority, CA_VALIDITY, CERT_VALIDITY, Limits, Tls};
+use annulus_security::{Authority, CA_VALIDITY, CERT_VALIDITY, Tls};
 
 use super::Redis;
 use crate::{CopyLimits, RedisNode, RedisNodeConfig, RedisTls, server::Server};
@@ -28,7 +28,13 @@ async fn a_secure_agent_serves_only_callers_with_a_certificate() {
         control: vec![Endpoint::new(control.local_addr().unwrap().to_string()).unwrap()],
         copy_limits: CopyLimits::default(),
     };
-    let node = RedisNode::start_secure(config, Some(tls.clone()), Limits::default());
+    let node = RedisNode::start(
+        config,
+        crate::RedisNodeOptions {
+            tls: Some(tls.clone()),
+            ..Default::default()
+        },
+    );
     let node = node.await.unwrap();
     let endpoint = Endpoint::new(node.local_addr().to_string()).unwrap();
     let identify = async |tls: Option<Tls>| {

@@ -115,7 +115,7 @@ impl Cluster {
                 ..Wiring::default()
             };
             let incoming = TcpIncoming::from(listener);
-            let server = Server::start_with(config, wiring, incoming, local).await;
+            let server = Server::start_on(config, wiring, incoming, local).await;
             servers.push(Some(server.expect("the server starts")));
         }
         Self {

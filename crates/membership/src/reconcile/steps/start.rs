@@ -160,7 +160,7 @@ pub(super) fn begin_empty(ring: &RingState, reports: &Reports) -> Option<RingCom
         return None;
     }
     let rules = place::Rules::default();
-    let table = place::assign_with(&ring.slots, &removal::live_candidates(ring), &rules);
+    let table = place::assign(&ring.slots, &removal::live_candidates(ring), &rules);
     // Placement fails if no node with a nonzero weight is up.
     let table = table.ok()?.table;
     let lists: Vec<SlotChange> = slots

@@ -145,7 +145,7 @@ fn even_among(
             table.set(*slot, &reordered(ring, *slot, successor.handle).1);
         }
     }
-    place::even_owners_with(&table, &candidates, &pinned)
+    place::even_owners(&table, &candidates, &pinned)
 }
 
 /// The next batches of primary rebalancing, which changes owners but not replicas.

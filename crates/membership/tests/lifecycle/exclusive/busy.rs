@@ -1,5 +1,6 @@
 //! A slot that cannot move holds up only itself.
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{
     Change, MoveProgress, RingState,
     condition::{Code, conditions},
@@ -52,7 +53,13 @@ fn a_drain_moves_every_slot_but_the_stuck_ones_and_names_those_that_are_busy() {
         while ring.now_ms < until_ms {
             ring.round();
         }
-        let found = conditions(&ring.state, ring.get(), &ring.reports, ring.now_ms);
+        let found = conditions(
+            &ring.state,
+            ring.get(),
+            &SlotTotals::new(ring.get()),
+            &ring.reports,
+            ring.now_ms,
+        );
         let busy = found
             .iter()
             .filter(|condition| condition.code() == Code::SlotsBusy);

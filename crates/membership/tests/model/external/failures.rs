@@ -1,5 +1,6 @@
 //! What happens when a task, a mover, a member or the control plane fails.
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{
     ChangePhase, Rejection, Reports, RingCommand, Wait,
     condition::{Code, conditions},
@@ -29,7 +30,13 @@ fn slot_of(run: &Run) -> u32 {
 fn a_new_leader_warns_when_an_audited_ring_is_no_longer_audited() {
     let warns_after = |world: &mut World, elapsed_ms| {
         world.lead(elapsed_ms);
-        let found = conditions(&world.state, world.ring(), &world.reports, world.now_ms);
+        let found = conditions(
+            &world.state,
+            world.ring(),
+            &SlotTotals::new(world.ring()),
+            &world.reports,
+            world.now_ms,
+        );
         found
             .iter()
             .any(|condition| condition.code() == Code::StoreUnverified)
@@ -55,7 +62,13 @@ fn a_new_leader_reports_a_missing_mover_until_one_calls() {
     world.reports = Reports::default();
     for is_missing in [true, false] {
         world.lead(0);
-        let found = conditions(&world.state, world.ring(), &world.reports, world.now_ms);
+        let found = conditions(
+            &world.state,
+            world.ring(),
+            &SlotTotals::new(world.ring()),
+            &world.reports,
+            world.now_ms,
+        );
         assert_eq!(
             found
                 .iter()
@@ -120,7 +133,13 @@ fn moves_that_keep_failing_are_reported_steadily_and_delay_no_other_move() {
         work_except(&mut world, task, &blocked, |_| {});
         assert_eq!(world.ring().owned_count(&joiner), 4, "{task}");
         work_except(&mut world, task, &blocked, |world| {
-            let found = conditions(&world.state, world.ring(), &world.reports, world.now_ms);
+            let found = conditions(
+                &world.state,
+                world.ring(),
+                &SlotTotals::new(world.ring()),
+                &world.reports,
+                world.now_ms,
+            );
             let failing = found
                 .iter()
                 .filter(|condition| condition.code() == Code::MoveFailing);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{
     Rejection, Restart, Wait,
     condition::{Code, conditions},
@@ -25,7 +26,13 @@ fn ask(world: &World, node: &NodeId) -> Restart {
 
 fn has(world: &mut World, code: Code) -> bool {
     world.lead(0);
-    let found = conditions(&world.state, world.ring(), &world.reports, world.now_ms);
+    let found = conditions(
+        &world.state,
+        world.ring(),
+        &SlotTotals::new(world.ring()),
+        &world.reports,
+        world.now_ms,
+    );
     found.iter().any(|condition| condition.code() == code)
 }
 

@@ -1,5 +1,6 @@
 //! The conditions that come from the movers' probes and from the slot count.
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{
     RingConfig,
     condition::{Code, conditions, suited_members},
@@ -11,7 +12,13 @@ use annulus_ring::Availability;
 use super::suite::{World, config, id};
 
 fn has(world: &World, code: Code) -> bool {
-    let found = conditions(&world.state, world.ring(), &world.reports, world.now_ms);
+    let found = conditions(
+        &world.state,
+        world.ring(),
+        &SlotTotals::new(world.ring()),
+        &world.reports,
+        world.now_ms,
+    );
     found.iter().any(|condition| condition.code() == code)
 }
 

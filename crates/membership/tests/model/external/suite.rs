@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use annulus_membership::SlotTotals;
 use annulus_membership::{
     Effect, Entry, Outcome, Rejection, RequestId, RingCommand, RingConfig, RingState, Wait,
     condition::{Code, conditions},
@@ -182,7 +183,13 @@ impl World {
     /// The messages of the conditions with this code, one on each line.
     pub fn sentences(&mut self, code: Code) -> String {
         self.lead(0);
-        let found = conditions(&self.state, self.ring(), &self.reports, self.now_ms);
+        let found = conditions(
+            &self.state,
+            self.ring(),
+            &SlotTotals::new(self.ring()),
+            &self.reports,
+            self.now_ms,
+        );
         let wanted = found.iter().filter(|condition| condition.code() == code);
         let sentences: Vec<_> = wanted.map(ToString::to_string).collect();
         sentences.join("\n")

@@ -34,7 +34,9 @@ pub fn equal(zones: u8, per_zone: u16) -> Vec<Spec> {
 
 /// Assigns from `current`, in the given order of nodes.
 pub fn assign(current: &SlotTable, specs: &[Spec]) -> SlotTable {
-    annulus_ring::place::assign(current, &candidates(specs)).unwrap()
+    annulus_ring::place::assign(current, &candidates(specs), &Default::default())
+        .unwrap()
+        .table
 }
 
 pub fn bootstrapped(bits: u8, rf: u8, specs: &[Spec]) -> SlotTable {

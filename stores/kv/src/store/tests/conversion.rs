@@ -98,7 +98,7 @@ fn interrupt_conversion(dir: &Path) {
         engine: Some(EngineKind::new(FJALL.name, open)),
         ..StoreOptions::default()
     };
-    Store::open_with(dir, &options).unwrap_err();
+    options.open(dir).unwrap_err();
 }
 
 #[test]

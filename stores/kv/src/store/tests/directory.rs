@@ -52,7 +52,7 @@ fn a_directory_opens_only_with_its_own_engine() {
         engine: Some(FJALL),
         ..StoreOptions::default()
     };
-    let other = Store::open_with(dir.path(), &options);
+    let other = options.open(dir.path());
     assert!(matches!(other, Err(OpenError::OtherEngine { .. })));
     assert_eq!(Store::open(dir.path()).unwrap().count(SLOT).unwrap(), 0);
 }
