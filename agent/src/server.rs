@@ -1,17 +1,12 @@
 //! Runs an agent behind a gRPC listener, with TLS, health probes, metrics and shutdown.
 
-use std::{
-    any::Any,
-    fmt, io,
-    net::SocketAddr,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{any::Any, fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use annulus_daemon::{HEALTH_SERVICE, Health};
 use annulus_ring::{Endpoint, NameError};
 use annulus_security::Gate;
 use futures::{FutureExt, Stream, StreamExt};
+use parking_lot::Mutex;
 use prometheus_client::{encoding::text, registry::Registry};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -24,10 +19,7 @@ use tonic::{
     transport::server::{Connected, TcpConnectInfo},
 };
 
-use crate::{
-    Agent, AgentConfig, AgentError, HandOver, RangeStore,
-    types::{config::check_listener, sync::lock},
-};
+use crate::{Agent, AgentConfig, AgentError, HandOver, RangeStore, types::config::check_listener};
 
 /// Why [`NodeServer::bind`] failed.
 #[derive(Debug, thiserror::Error)]
@@ -212,7 +204,7 @@ impl NodeServer {
         register: impl FnOnce(&mut Registry),
         refresh: impl Fn() + Send + Sync + 'static,
     ) {
-        register(&mut lock(&self.registry));
+        register(&mut self.registry.lock());
         self.refresh = Arc::new(refresh);
     }
 
@@ -296,7 +288,7 @@ impl Services {
 fn encode(registry: &Mutex<Registry>, refresh: &dyn Fn()) -> String {
     refresh();
     let mut page = String::new();
-    let registry = lock(registry);
+    let registry = registry.lock();
     text::encode(&mut page, &registry).expect("writing to a string cannot fail");
     page
 }

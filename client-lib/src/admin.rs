@@ -19,7 +19,7 @@
 use std::{
     collections::BTreeMap,
     fmt::Display,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
+    sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -61,6 +61,7 @@ pub use error::AdminError;
 
 use failover::{CallMode, Method};
 use identity::Connection;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -192,8 +193,6 @@ impl AdminClient {
     }
 
     fn connections(&self) -> MutexGuard<'_, BTreeMap<Endpoint, Arc<Connection>>> {
-        self.connections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.connections.lock()
     }
 }

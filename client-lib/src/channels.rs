@@ -1,13 +1,11 @@
 //! Connections to data nodes: one channel per endpoint, created on first use.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_ring::{ClusterId, Endpoint, NodeId, RingName, admission::NodeView};
 use annulus_security::KeptChannel;
 use http::{HeaderName, HeaderValue};
+use parking_lot::Mutex;
 use tonic::transport::Channel;
 
 use crate::{
@@ -122,24 +120,20 @@ impl Channels {
         endpoint: &Endpoint,
         addressee: Addressee<'_>,
     ) -> Result<KeptChannel, DialError> {
-        let cached = self.open().get(endpoint).cloned();
+        let cached = self.open.lock().get(endpoint).cloned();
         Ok(addressee.label(cached.map_or_else(|| self.create(endpoint), Ok)?))
     }
 
     /// As [`KeptChannel::reconnect`], for the channel to this endpoint.
     pub fn reconnect(&self, endpoint: &Endpoint) {
-        if let Some(channel) = self.open().get(endpoint) {
+        if let Some(channel) = self.open.lock().get(endpoint) {
             channel.reconnect();
         }
     }
 
     /// Drops the channels to the endpoints that `keep` rejects.
     pub fn retain(&self, keep: impl Fn(&Endpoint) -> bool) {
-        self.open().retain(|endpoint, _| keep(endpoint));
-    }
-
-    fn open(&self) -> MutexGuard<'_, BTreeMap<Endpoint, KeptChannel>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock().retain(|endpoint, _| keep(endpoint));
     }
 
     fn create(&self, endpoint: &Endpoint) -> Result<KeptChannel, DialError> {
@@ -149,7 +143,7 @@ impl Channels {
     }
 
     fn kept(&self, endpoint: &Endpoint) -> Result<KeptChannel, DialError> {
-        let mut open = self.open();
+        let mut open = self.open.lock();
         if let Some(channel) = open.get(endpoint) {
             return Ok(channel.clone());
         }

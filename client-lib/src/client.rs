@@ -1,13 +1,11 @@
 //! The [`Client`] handle: lookups, epoch notifications and status.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use annulus_proto::{snapshot::DecodeError, v1};
 use annulus_ring::{Epoch, Lookup, RingName, Slot};
 use annulus_security::Expect;
+use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::watch, time::timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -44,8 +42,7 @@ pub struct Client {
     thread_cache: ThreadCache,
 }
 
-// `Client` is unwind-safe in the released API. Only the dialer's closure and the histograms lack these
-// traits, and a panic cannot leave either inconsistent.
+// A caller may catch a panic of its closure and go on: no lock is held while the closure runs.
 impl std::panic::UnwindSafe for Shared {}
 impl std::panic::RefUnwindSafe for Shared {}
 
@@ -262,10 +259,8 @@ impl Client {
     /// [`LookupError::NoSnapshot`], [`LookupError::TooOld`] or [`LookupError::NoSuchSlot`].
     pub fn slot_key(&self, slot: u32) -> Result<String, LookupError> {
         let table = self.current().ok_or_else(|| self.no_table())?;
-        let keys = self.shared.slot_keys.lock();
-        let number = keys
-            .unwrap_or_else(PoisonError::into_inner)
-            .find(&table, Slot(slot))?;
+        let mut keys = self.shared.slot_keys.lock();
+        let number = keys.find(&table, Slot(slot))?;
         Ok(number.to_string())
     }
 

@@ -3,7 +3,7 @@
 use std::{
     fmt,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -16,6 +16,7 @@ use annulus_proto::{
 use annulus_ring::{
     Checksum, ClusterId, Epoch, Generation, Lookup, RingName, Snapshot, SnapshotError,
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{LookupError, PlacedTable, RingSnapshot, published::Published};
@@ -175,7 +176,7 @@ impl Current {
 
     /// Hides the table from lookups, or restores it. Deltas still apply while it is hidden.
     pub(crate) fn withhold(&self, withhold: bool) {
-        let writer = self.writer();
+        let writer = self.writer.lock();
         self.withheld.store(withhold, Ordering::Relaxed);
         let held = writer.held.as_ref().filter(|_| !withhold);
         self.swap.store(held.map(|held| Arc::clone(held.table())));
@@ -192,7 +193,7 @@ impl Current {
     }
 
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
-        self.writer().cluster_id
+        self.writer.lock().cluster_id
     }
 
     /// The current snapshot's epoch, or 0 before the first snapshot.
@@ -201,28 +202,28 @@ impl Current {
     }
 
     pub(crate) fn held(&self) -> Option<EpochRef> {
-        self.writer().held.as_ref().map(RingSnapshot::id)
+        self.writer.lock().held.as_ref().map(RingSnapshot::id)
     }
 
     pub(crate) fn held_lookup(&self) -> Option<Arc<Lookup>> {
-        let writer = self.writer();
+        let writer = self.writer.lock();
         writer.held.as_ref().map(|held| Arc::clone(held.table()))
     }
 
     pub(crate) fn snapshot(&self) -> Option<RingSnapshot> {
-        self.writer().held.clone()
+        self.writer.lock().held.clone()
     }
 
     /// Returns the current snapshot's reference and encoded bytes.
     pub(crate) fn held_bytes(&self) -> Option<(EpochRef, v1::SnapshotBytes)> {
-        let writer = self.writer();
+        let writer = self.writer.lock();
         let held = writer.held.as_ref()?;
         Some((held.id(), held.bytes().clone()))
     }
 
     /// Decodes outside the lock, so that updates do not wait.
     pub(crate) fn placement(&self) -> Result<Option<PlacedTable>, DecodeError> {
-        let snapshot = match &self.writer().held {
+        let snapshot = match &self.writer.lock().held {
             Some(held) if !self.is_withheld() => held.clone(),
             _ => return Ok(None),
         };
@@ -236,16 +237,12 @@ impl Current {
         self.epochs.subscribe()
     }
 
-    fn writer(&self) -> MutexGuard<'_, WriterState> {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Verifies, compiles and publishes a snapshot. O(slots x rf). Nothing changes on an error.
     ///
     /// No lookup sees a partly applied snapshot (the invariant APPLY-ATOMIC), because all checks precede the
     /// single store, and a lookup loads the pointer once.
     pub(crate) fn offer(&self, bytes: &v1::SnapshotBytes) -> Result<EpochRef, SnapshotRefused> {
-        let mut writer = self.writer();
+        let mut writer = self.writer.lock();
         let snapshot = verify_and_decode(bytes, writer.expect(&self.ring))?;
         self.swap_in(&mut writer, bytes.clone(), snapshot)
     }
@@ -255,7 +252,7 @@ impl Current {
         &self,
         delta: &v1::Delta,
     ) -> Result<(EpochRef, v1::SnapshotBytes), SnapshotRefused> {
-        let mut writer = self.writer();
+        let mut writer = self.writer.lock();
         let nothing = DeltaError::Shape {
             what: "the client has no base snapshot",
         };

@@ -2,11 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use annulus_ring::Endpoint;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::{config::parse_endpoint, random::Random};
@@ -64,7 +65,7 @@ impl Endpoints {
     }
 
     fn learned(&self) -> MutexGuard<'_, Learned> {
-        self.learned.lock().unwrap_or_else(PoisonError::into_inner)
+        self.learned.lock()
     }
 
     /// Replaces the learned servers, unless the list is empty.
@@ -100,7 +101,7 @@ impl Endpoints {
     }
 
     fn failures(&self) -> MutexGuard<'_, BTreeMap<Endpoint, Failures>> {
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+        self.failures.lock()
     }
 
     /// Returns all endpoints in random order, with recently failed ones last. Configured endpoints may be

@@ -13,11 +13,12 @@
 use std::{
     collections::HashMap,
     future::Future,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use heavykeeper::TopK;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::OnceCell, time::Instant};
 
 /// Thresholds for hot-key detection.
@@ -97,7 +98,7 @@ impl Heat {
     }
 
     fn counts(&self) -> MutexGuard<'_, Counts> {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock();
         if counts.since.elapsed() >= self.config.window {
             counts.since = Instant::now();
             counts.top = Self::sketch(self.config.keys);
@@ -166,7 +167,7 @@ impl<V: Clone> Together<V> {
         F: Future<Output = Result<V, E>>,
     {
         let cell = {
-            let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut running = self.running.lock();
             match running.get(key).and_then(Weak::upgrade) {
                 Some(cell) => cell,
                 None => {
@@ -182,7 +183,7 @@ impl<V: Clone> Together<V> {
         };
         let answer = cell.get_or_try_init(make).await.cloned();
         // Remove the entry, so that later callers start a new request.
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         let is_this = |other: &Weak<OnceCell<V>>| std::ptr::eq(other.as_ptr(), Arc::as_ptr(&cell));
         if answer.is_ok() && running.get(key).is_some_and(is_this) {
             running.remove(key);

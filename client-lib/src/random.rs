@@ -1,10 +1,8 @@
 //! The client's only source of randomness, for jitter, endpoint order and request IDs.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
 /// An RNG seeded by the OS, or by a test that needs a reproducible run.
@@ -19,7 +17,7 @@ impl Random {
     }
 
     fn with<T>(&self, draw: impl FnOnce(&mut StdRng) -> T) -> T {
-        draw(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        draw(&mut self.0.lock())
     }
 
     /// Returns a uniform delay from 0 to `ceiling`. This "full jitter" (Marc Brooker, Exponential Backoff

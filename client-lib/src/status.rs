@@ -1,11 +1,9 @@
 //! The client's state and counters, for status pages and alerts.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use annulus_ring::{Checksum, Endpoint, Epoch, Generation};
+use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use crate::current::{EpochRef, SnapshotRefused};
@@ -149,28 +147,24 @@ impl Inner {
 }
 
 impl StatusCell {
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn read(&self) -> Status {
         let age = self.age();
         Status {
             age,
-            ..self.inner().status.clone()
+            ..self.inner.lock().status.clone()
         }
     }
 
     pub(crate) fn age(&self) -> Option<Duration> {
-        self.inner().age()
+        self.inner.lock().age()
     }
 
     pub(crate) fn problem(&self) -> Option<String> {
-        self.inner().problem.clone()
+        self.inner.lock().problem.clone()
     }
 
     pub(crate) fn set_problem(&self, problem: Option<String>) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         if inner.problem != problem {
             inner.problem = problem;
             self.problem_changed.notify_one();
@@ -178,12 +172,12 @@ impl StatusCell {
     }
 
     pub(crate) fn update(&self, change: impl FnOnce(&mut Status)) {
-        change(&mut self.inner().status);
+        change(&mut self.inner.lock().status);
     }
 
     /// Records `error` as the most recent error.
     pub(crate) fn record_error(&self, error: impl ToString) {
-        self.inner().status.last_error = Some(error.to_string());
+        self.inner.lock().status.last_error = Some(error.to_string());
     }
 
     fn hold(inner: &mut Inner, held: EpochRef, source: Source) {
@@ -194,14 +188,14 @@ impl StatusCell {
     }
 
     pub(crate) fn loaded(&self, held: EpochRef, written: SystemTime) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         Self::hold(&mut inner, held, Source::Disk);
         inner.status.cached = Some(held);
         inner.confirmed = Some(Confirmed::File(written));
     }
 
     pub(crate) fn accepted(&self, held: EpochRef, from: &Endpoint) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         Self::hold(&mut inner, held, Source::Stream(from.clone()));
         inner.status.accepted_count += 1;
         // A snapshot is only as fresh as its sender's last contact with the leader or upstream server.
@@ -215,7 +209,7 @@ impl StatusCell {
 
     /// Records a new watch stream.
     pub(crate) fn opened(&self, endpoint: &Endpoint) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         inner.status.endpoint = Some(endpoint.clone());
         inner.status.connect_count += 1;
         inner.status.ring_unknown = false;
@@ -230,7 +224,7 @@ impl StatusCell {
     }
 
     pub(crate) fn refused(&self, refused: &SnapshotRefused, from: &Endpoint) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         if refused.is_old_news() {
             inner.status.ignored_count += 1;
             return;
@@ -251,7 +245,7 @@ impl StatusCell {
     /// Records a progress message. `behind` is the time since the server's last leader contact. `newest`
     /// means that the server had the client's epoch as of that contact.
     pub(crate) fn record_progress(&self, behind: Duration, newest: bool) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         inner.status.server_behind = behind;
         inner.lag_reported = true;
         if inner.assumed.take().is_some() || newest {

@@ -11,10 +11,7 @@
 //! # Ok::<(), annulus_client::LookupError>(())
 //! ```
 
-use std::{
-    fmt::Display,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{fmt::Display, sync::Arc};
 
 use annulus_proto::snapshot::encode;
 use annulus_ring::{
@@ -26,6 +23,7 @@ use annulus_ring::{
     slots::{MAX_RF, SLOT_BITS},
     snapshot::FORMAT,
 };
+use parking_lot::Mutex;
 
 use crate::{Client, current::Current};
 
@@ -298,7 +296,7 @@ impl TestRing {
     }
 
     fn publish(&self, change: impl FnOnce(&mut Draft)) -> Epoch {
-        let mut draft = self.draft.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut draft = self.draft.lock();
         // Change a copy, so that a panic leaves the ring as it was.
         let mut next = Draft::clone(&draft);
         change(&mut next);

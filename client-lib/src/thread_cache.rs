@@ -8,12 +8,13 @@ use std::{
     fmt,
     mem::ManuallyDrop,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
 };
 
 use annulus_ring::Lookup;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::published::Published;
 
@@ -134,5 +135,5 @@ fn release_all() {
 }
 
 fn clients() -> MutexGuard<'static, [usize; ENTRIES]> {
-    CLIENTS.lock().unwrap_or_else(PoisonError::into_inner)
+    CLIENTS.lock()
 }

@@ -1,11 +1,9 @@
 //! Wakes the tasks that wait for one ring, and no others.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeMap;
 
 use annulus_ring::RingName;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 /// A notification channel for each ring name. The ring need not exist.
@@ -14,7 +12,7 @@ pub(crate) struct RingSignals(Mutex<BTreeMap<RingName, watch::Sender<()>>>);
 
 impl RingSignals {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<RingName, watch::Sender<()>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// A receiver of the ring's later notifications. Its channel stays open while `self` exists.

@@ -363,7 +363,8 @@ impl<C: CacheStore> RangeStore for C {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+
+    use parking_lot::Mutex;
 
     use bytes::Bytes;
 
@@ -388,7 +389,7 @@ mod tests {
         }
 
         fn purge(&self, _: &NodeView, slots: &BTreeSet<Slot>) -> Result {
-            self.1.lock().unwrap().extend(slots);
+            self.1.lock().extend(slots);
             Ok(())
         }
     }
@@ -401,6 +402,6 @@ mod tests {
         cache.0.follow(EpochGuard::detached(view));
         cache.open_live(&slots).unwrap();
         cache.split(3, Arc::new(|_| Slot(0))).unwrap();
-        assert_eq!(*cache.1.lock().unwrap(), BTreeSet::from(slots));
+        assert_eq!(*cache.1.lock(), BTreeSet::from(slots));
     }
 }

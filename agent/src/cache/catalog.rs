@@ -5,18 +5,18 @@ use std::{
     fs,
     io::{self, Write},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    sync::{Arc, OnceLock},
 };
 
 use annulus_proto::v1::{DropCounts, LostSlots};
 use annulus_ring::{Epoch, SessionId, Slot};
 use annulus_util::{drop_unwritten, fails_checksum, with_checksum, write_atomically};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     guard::{EpochGuard, NodeView},
     store::{Copy, StoreError},
-    types::sync::lock,
 };
 
 const FILE: &str = "copies.json";
@@ -164,11 +164,11 @@ impl Catalog {
     }
 
     pub(super) fn replicas(&self) -> MutexGuard<'_, Replicas> {
-        lock(&self.replicas)
+        self.replicas.lock()
     }
 
     pub(super) fn terms(&self) -> MutexGuard<'_, BTreeMap<Slot, Epoch>> {
-        lock(&self.terms)
+        self.terms.lock()
     }
 
     /// Applies `change` only once it is synced to the file, if there is one.

@@ -3,19 +3,16 @@
 //! Progress is made durable before it is recorded here. A new control stream gets a full report, and
 //! later reports carry only the changes.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Mutex,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1::{MoveReport, RepartitionProgress, ServiceReport};
 use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
     context::{reachability::Unreached, space::Disk},
     store::{DigestAt, Held},
-    types::sync::lock,
 };
 
 /// The pseudo session ID under which live replicas are reported.
@@ -121,7 +118,7 @@ pub(crate) struct Board {
 
 impl Board {
     fn change(&self, change: impl FnOnce(&mut BoardState)) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.unsent = true;
         change(&mut state);
         drop(state);
@@ -130,7 +127,7 @@ impl Board {
 
     /// Sets one field of the summary, and triggers a report if its value changed.
     fn set<T: PartialEq>(&self, value: T, field: fn(&mut Summary) -> &mut T) {
-        if *field(&mut lock(&self.state).summary) != value {
+        if *field(&mut self.state.lock().summary) != value {
             self.change(|state| *field(&mut state.summary) = value);
         }
     }
@@ -142,7 +139,7 @@ impl Board {
         loop {
             let changed = self.changed.notified();
             let (unsent, urgent) = {
-                let state = lock(&self.state);
+                let state = self.state.lock();
                 (state.unsent, state.urgent)
             };
             if urgent || (unsent && !scheduled) {
@@ -168,7 +165,7 @@ impl Board {
         slot: Slot,
         change: impl FnOnce(&mut ReplicaProgress),
     ) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let progress = state.slots.entry((session, slot)).or_default();
         let before = progress.clone();
         change(progress);
@@ -205,7 +202,7 @@ impl Board {
 
     /// Records the batches that hold up requests. Only a new one triggers a report.
     pub(crate) fn busy(&self, batches: BTreeSet<u64>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let has_new = !batches.is_subset(&state.summary.busy);
         state.summary.busy = batches;
         drop(state);
@@ -223,12 +220,12 @@ impl Board {
     }
 
     pub(crate) fn has_fenced(&self, batch: u64) -> bool {
-        lock(&self.state).summary.batches.fenced.contains(&batch)
+        self.state.lock().summary.batches.fenced.contains(&batch)
     }
 
     /// Forgets the handover and failover batches that have ended.
     pub(crate) fn keep_batches(&self, is_open: impl Fn(&u64) -> bool) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let batches = &mut state.summary.batches;
         let before = batches.len();
         batches.sealed.retain(|id, _| is_open(id));
@@ -260,7 +257,7 @@ impl Board {
     }
 
     pub(crate) fn kept(&self, session: SessionId) -> BTreeSet<Slot> {
-        let retained = &lock(&self.state).summary.retained;
+        let retained = &self.state.lock().summary.retained;
         retained.get(&session).cloned().unwrap_or_default()
     }
 
@@ -270,7 +267,7 @@ impl Board {
 
     /// Sets this node's copy rate limit, once at startup. 0 means unlimited.
     pub(crate) fn limit(&self, copy_bytes_per_second: u64) {
-        lock(&self.state).summary.copy_bytes_per_second = copy_bytes_per_second;
+        self.state.lock().summary.copy_bytes_per_second = copy_bytes_per_second;
     }
 
     /// Records the size of the live replicas and the free disk space.
@@ -285,7 +282,9 @@ impl Board {
     }
 
     pub(crate) fn service(&self, change: impl FnOnce(&mut ServiceReport)) {
-        let mut report = lock(&self.state)
+        let mut report = self
+            .state
+            .lock()
             .summary
             .service
             .clone()
@@ -300,7 +299,7 @@ impl Board {
     }
 
     pub(crate) fn behind_count(&self) -> u32 {
-        lock(&self.state).summary.behind
+        self.state.lock().summary.behind
     }
 
     /// Records the owners that this node cannot reach directly.
@@ -315,7 +314,7 @@ impl Board {
 
     /// Records progress in a repartition. Set `urgent` during the cutover, to report it without delay.
     pub(crate) fn repartition(&self, progress: Option<RepartitionProgress>, urgent: bool) {
-        if lock(&self.state).summary.repartition != progress {
+        if self.state.lock().summary.repartition != progress {
             self.change(|state| {
                 state.summary.repartition = progress;
                 state.urgent |= urgent;
@@ -325,7 +324,7 @@ impl Board {
 
     /// Forgets the progress of ended sessions, to bound memory, and resets the count of copied bytes.
     pub(crate) fn session(&self, running: Option<SessionId>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let keep = |session: SessionId| session == LIVE || Some(session) == running;
         state.retain(|session, _| keep(session));
         state.summary.copied_bytes = 0;
@@ -335,7 +334,9 @@ impl Board {
     /// Forgets the digest comparisons of live replicas in slots that a new epoch changed. They prove
     /// nothing about that epoch, and the next leader would mistake them for fresh ones.
     pub(crate) fn forget_comparisons(&self, changed: &BTreeSet<Slot>) {
-        lock(&self.state).retain(|session, slot| session != LIVE || !changed.contains(&slot));
+        self.state
+            .lock()
+            .retain(|session, slot| session != LIVE || !changed.contains(&slot));
     }
 
     /// Forgets all per-slot state, after a conversion has renumbered the slots.
@@ -351,12 +352,12 @@ impl Board {
 
     /// The adopted epoch that the next report will carry.
     pub(crate) fn adopted_epoch(&self) -> Epoch {
-        lock(&self.state).summary.adopted
+        self.state.lock().summary.adopted
     }
 
     /// Forgets the digest comparisons of live replicas that the leader no longer asks for.
     pub(crate) fn keep_live(&self, keep: impl Fn(Slot) -> bool) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state
             .slots
             .retain(|(session, slot), _| *session != LIVE || keep(*slot));
@@ -367,7 +368,7 @@ impl Board {
 
     /// Builds the next report. Set `whole` for the first report on a new control stream.
     pub(crate) fn take(&self, whole: bool) -> ReportData {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let state = &mut *state;
         let summary = state.summary.clone();
         // Deletions are reported only once. Losing that report is harmless, because every report lists

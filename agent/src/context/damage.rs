@@ -9,13 +9,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use annulus_ring::{SessionId, Slot};
+use parking_lot::Mutex;
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
     registry::Registry,
@@ -28,7 +26,7 @@ use crate::{
     guard::{NodeView, trust::acknowledges_alone},
     identity::integrity::{DamageRecord, LatestDamage, now_seconds},
     store::{Copy, StoreError},
-    types::{slot_set::SlotSet, sync::lock},
+    types::slot_set::SlotSet,
 };
 
 /// How often and when scans have found damage in a replica since its last repair.
@@ -59,7 +57,7 @@ pub(super) struct Scanning<'a>(&'a Damage, (Slot, Copy));
 
 impl Drop for Scanning<'_> {
     fn drop(&mut self) {
-        let mut scanning = lock(&self.0.scanning);
+        let mut scanning = self.0.scanning.lock();
         if let Some(at) = scanning.iter().position(|replica| *replica == self.1) {
             scanning.swap_remove(at);
         }
@@ -68,20 +66,20 @@ impl Drop for Scanning<'_> {
 
 impl Damage {
     pub(super) fn begin_scan(&self, slot: Slot, copy: Copy) -> Scanning<'_> {
-        lock(&self.scanning).push((slot, copy));
+        self.scanning.lock().push((slot, copy));
         Scanning(self, (slot, copy))
     }
 
     /// The damaged replicas that are being scanned. Such a scan may have begun before another one
     /// reset the digest, and then reports the same damage again.
     fn rescanned(&self) -> Vec<(Slot, Copy)> {
-        let mut replicas = lock(&self.scanning).clone();
+        let mut replicas = self.scanning.lock().clone();
         replicas.retain(|(slot, copy)| self.findings(*slot, *copy).is_some());
         replicas
     }
 
     pub(crate) fn findings(&self, slot: Slot, copy: Copy) -> Option<Findings> {
-        lock(&self.findings).get(&(slot, copy)).copied()
+        self.findings.lock().get(&(slot, copy)).copied()
     }
 
     /// Whether a copy may start from this retained replica.
@@ -151,14 +149,14 @@ impl Shared {
 
     /// Records what the store says about the latest damage, such as the file.
     pub(super) fn note_cause(&self, cause: String) {
-        let _findings = lock(&self.damage.findings);
+        let _findings = self.damage.findings.lock();
         self.marks.get().damage.cause = Some(cause);
     }
 
     /// Makes a damaged live replica count as old: it gives up ownership, and is repaired from the next
     /// owner. Otherwise its damage would be copied to the other replicas.
     fn record_damage(&self, view: &NodeView, slot: Slot, copy: Copy) {
-        let mut findings = lock(&self.damage.findings);
+        let mut findings = self.damage.findings.lock();
         let before = findings.get(&(slot, copy)).map_or(0, |known| known.count);
         let (count, last) = (before.saturating_add(1), Instant::now());
         findings.insert((slot, copy), Findings { count, last });
@@ -186,7 +184,7 @@ impl Shared {
 
     /// Stops the slots that an earlier release kept serving although it had found them damaged.
     pub(crate) fn stop_earlier_damage(&self, view: &NodeView) {
-        let _findings = lock(&self.damage.findings);
+        let _findings = self.damage.findings.lock();
         let mut record = self.marks.get().damage.clone();
         if record.take_unstopped() && self.guard.trust().is_durable {
             self.renumber_damage(view, &mut record);
@@ -222,7 +220,7 @@ impl Shared {
 
     /// Updates the record after slots were renumbered or moved away, or old replicas were accepted.
     pub(crate) fn review_damage(&self) {
-        let _findings = lock(&self.damage.findings);
+        let _findings = self.damage.findings.lock();
         let (view, mut record) = (self.guard.view(), self.marks.get().damage.clone());
         let Some(own) = view.own.filter(|_| !record.unrepaired.slots.is_empty()) else {
             return;
@@ -243,7 +241,7 @@ impl Shared {
         if !(view.lookup.as_ref()).is_some_and(|map| map.snapshot().layout.hash_tags()) {
             return;
         }
-        let _findings = lock(&self.damage.findings);
+        let _findings = self.damage.findings.lock();
         let mut marks = self.marks.get();
         let before = marks.damage.accepted.len();
         marks
@@ -263,7 +261,7 @@ impl Shared {
     /// Trusts the live replicas that matched their owner's digest. Each comes with its findings from before
     /// the comparison, which proves nothing about damage that was found after it began.
     pub(crate) fn trust_again(&self, matched: impl Iterator<Item = (Slot, Option<Findings>)>) {
-        let mut findings = lock(&self.damage.findings);
+        let mut findings = self.damage.findings.lock();
         let mut repaired = BTreeSet::new();
         for (slot, before) in matched {
             if findings.get(&(slot, Copy::Live)) == before.as_ref() {
@@ -308,7 +306,7 @@ impl Shared {
     /// Forgets the damage that was repaired or cannot be. Returns whether there was any.
     pub(crate) fn clear_damage(&self) -> bool {
         self.review_damage();
-        let _findings = lock(&self.damage.findings);
+        let _findings = self.damage.findings.lock();
         let (view, trust) = (self.guard.view(), self.guard.trust());
         let mut marks = self.marks.get();
         let record = &mut marks.damage;
@@ -334,7 +332,10 @@ mod tests {
             [1, 1, 2].map(|slot| damage.begin_scan(Slot(slot), Copy::Live));
         assert_eq!(damage.rescanned(), []);
         let (count, last) = (1, Instant::now());
-        lock(&damage.findings).insert((Slot(1), Copy::Live), Findings { count, last });
+        damage
+            .findings
+            .lock()
+            .insert((Slot(1), Copy::Live), Findings { count, last });
         drop(finder);
         assert_eq!(damage.rescanned(), [(Slot(1), Copy::Live)]);
         drop(late);

@@ -1,16 +1,12 @@
 //! Faults that keep a running node from serving: a stalled disk, and peers that it cannot call.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use annulus_ring::NodeId;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::Shared;
-use crate::types::sync::lock;
 
 /// A disk write that lasts this long is reported.
 const STALL: Duration = Duration::from_secs(1);
@@ -32,7 +28,7 @@ pub(crate) struct State {
 
 impl Faults {
     pub(crate) fn get(&self) -> MutexGuard<'_, State> {
-        lock(&self.0)
+        self.0.lock()
     }
 
     pub(crate) fn failing(&self) -> BTreeSet<NodeId> {

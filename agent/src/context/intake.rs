@@ -9,19 +9,14 @@
 //! Only `Verified` proves that the data is complete, and it is never persisted. The saved position of
 //! each slot only avoids resending records after a restart.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_proto::v1::{self, staged_slot};
 use annulus_ring::{Epoch, Handle, Lookup, Position, SessionId, Slot, admission::NodeView};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock};
 
-use crate::{
-    store::DigestAt,
-    types::{simulated, sync::lock},
-};
+use crate::{store::DigestAt, types::simulated};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Check {
@@ -132,7 +127,7 @@ impl Intake {
         sender: Handle,
         revision: u64,
     ) -> Option<v1::StageResponse> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if revision == state.revision {
             return None;
         }
@@ -164,7 +159,7 @@ impl Intake {
         bytes: u64,
         cuts: Vec<(Slot, Position, Option<DigestAt>)>,
     ) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.copied_bytes += bytes;
         if revision != state.revision {
             return;
@@ -187,7 +182,7 @@ impl Intake {
     /// The digests to verify. Empty until every slot has been received, because a verification scans
     /// all staged records.
     pub(crate) fn claims(&self, view: &NodeView) -> BTreeMap<Slot, DigestAt> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let slots = (0..).map(Slot).zip(&state.slots);
         let checks = slots.map(|(slot, received)| (slot, received.check_in(view.reign(slot))));
         if checks.clone().any(|(_, check)| check == Check::Open) {
@@ -206,7 +201,7 @@ impl Intake {
         claims: BTreeMap<Slot, DigestAt>,
         matched: impl Fn(Slot) -> bool,
     ) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         for (slot, digest) in claims {
             let received = &mut state.slots[slot.index()];
             if !matched(slot) {
@@ -222,19 +217,19 @@ impl Intake {
 
     /// Each slot's received position, if any changed since the last call.
     pub(crate) fn changed_positions(&self) -> Option<Vec<Option<Position>>> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let changed = std::mem::take(&mut state.positions_changed);
         changed.then(|| state.slots.iter().map(|one| one.through).collect())
     }
 
     /// Notes the epoch under which this node's streams are current (0 if they are not), and any error.
     pub(crate) fn sent(&self, epoch: Epoch, error: String) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         (state.sent, state.send_error) = (epoch, error);
     }
 
     pub(crate) fn verify_failed(&self, error: String) {
-        lock(&self.state).verify_error = error;
+        self.state.lock().verify_error = error;
     }
 
     /// How many slots are copied, and how many are verified.
@@ -253,7 +248,7 @@ impl Intake {
     /// Passes the current progress to `report`, under a lock that keeps reports in order. O(slots) after
     /// a new view, digest or verification.
     pub(crate) fn report(&self, view: &NodeView, report: impl FnOnce(v1::RepartitionProgress)) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let (copied_slots, verified_slots) = match state.counts {
             Some((seq, copied, verified)) if seq == view.seq => (copied, verified),
             _ => self.count(view, &state.slots),

@@ -4,12 +4,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
     num::NonZeroU64,
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 
 use annulus_client::{Addressee, Channels, DialError, security::KeptChannel};
 use annulus_ring::{Endpoint, NodeId, Slot};
 use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
 use tokio::sync::{
     Notify, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock, Semaphore, mpsc, oneshot, watch,
 };
@@ -33,7 +34,6 @@ use crate::{
         simulated,
         slot_set::SlotSet,
         status::AgentStatus,
-        sync::lock,
     },
 };
 
@@ -282,12 +282,12 @@ impl Shared {
     }
 
     pub(crate) fn want_repair(&self, slot: Slot) {
-        lock(&self.repair_requests).insert(slot);
+        self.repair_requests.lock().insert(slot);
         self.repair_requested.notify_one();
     }
 
     pub(crate) fn take_repair_requests(&self) -> BTreeSet<Slot> {
-        std::mem::take(&mut *lock(&self.repair_requests))
+        std::mem::take(&mut *self.repair_requests.lock())
     }
 }
 
@@ -318,7 +318,7 @@ impl SlotNumbering {
         let names = self.names.clone().read_owned().await;
         NumberingGuard {
             _names: names,
-            over: lock(&self.over).clone(),
+            over: self.over.lock().clone(),
         }
     }
 
@@ -332,10 +332,10 @@ impl SlotNumbering {
 
     /// Cancels all holders and takes the exclusive lock.
     pub(crate) async fn change(&self) -> OwnedRwLockWriteGuard<()> {
-        lock(&self.over).cancel();
+        self.over.lock().cancel();
         let alone = self.names.clone().write_owned().await;
         // Replace the token only now, so that a task that has just locked still sees the cancellation.
-        *lock(&self.over) = CancellationToken::new();
+        *self.over.lock() = CancellationToken::new();
         alone
     }
 }

@@ -4,13 +4,14 @@ use std::{
     collections::BTreeSet,
     fmt,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use annulus_proto::{convert::EpochRef, v1};
 use annulus_ring::{Epoch, Generation, Lookup, NodeId, outage::Vouch};
+use parking_lot::Mutex;
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
     registry::Registry,
@@ -18,7 +19,7 @@ use prometheus_client::{
 use tokio::sync::Notify;
 
 use super::Shared;
-use crate::types::{policy::RingPolicy, sync::lock};
+use crate::types::policy::RingPolicy;
 
 /// A view that this node can pass on.
 pub(crate) trait Offer: Send + Sync + fmt::Debug {
@@ -51,16 +52,16 @@ pub(crate) struct Outage {
 
 impl Outage {
     pub(crate) fn set_newest(&self, view: Arc<dyn Offer>) {
-        *lock(&self.newest) = Some(view);
+        *self.newest.lock() = Some(view);
     }
 
     pub(crate) fn note_ahead(&self, peer: NodeId) {
-        lock(&self.ahead).insert(peer);
+        self.ahead.lock().insert(peer);
         self.peer_is_ahead.notify_one();
     }
 
     pub(crate) fn take_ahead(&self) -> BTreeSet<NodeId> {
-        std::mem::take(&mut *lock(&self.ahead))
+        std::mem::take(&mut *self.ahead.lock())
     }
 
     pub(crate) fn register(&self, registry: &mut Registry) {
@@ -86,7 +87,7 @@ impl Shared {
     /// rings take no part, because their leases need a leader anyway.
     pub(crate) fn offer(&self) -> Option<Arc<dyn Offer>> {
         self.marks.get().resume.oldest_view?;
-        let newest = lock(&self.outage.newest).clone();
+        let newest = self.outage.newest.lock().clone();
         newest.filter(|view| !view.policy().has_leases())
     }
 

@@ -1,15 +1,12 @@
 //! Which peers are unreachable, and which replica to use as a proxy for them.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use annulus_ring::{Availability, NodeId, Slot};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::{guard::NodeView, types::sync::lock};
+use crate::guard::NodeView;
 
 /// After this long, a direct connection is tried again.
 const DIRECT_RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -36,7 +33,7 @@ pub(crate) struct Unreached {
 
 impl Detours {
     pub(crate) fn all(&self) -> MutexGuard<'_, BTreeMap<NodeId, Detour>> {
-        lock(&self.0)
+        self.0.lock()
     }
 
     /// The member to use as a proxy for the slot's owner, or `None` to connect directly.

@@ -2,20 +2,14 @@
 //! them however large the slot is. It says what the store was given, though, not what its disk holds. Each
 //! node therefore first reads its own records back against it, and that scan has no deadline.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use annulus_ring::{Epoch, Position, SessionId, Slot};
+use parking_lot::Mutex;
 use tokio::{sync::SemaphorePermit, time::Instant};
 
 use super::Shared;
-use crate::{
-    store::{Copy, DigestAt, RangeStore, StoreError},
-    types::sync::lock,
-};
+use crate::store::{Copy, DigestAt, RangeStore, StoreError};
 
 /// A read-back counts for this many times its duration, so repeats use a thousandth of the disk's time.
 const VALIDITY_FACTOR: u32 = 1_000;
@@ -72,7 +66,7 @@ pub(crate) struct ReadBacks {
 impl ReadBacks {
     /// Makes the next digest of this slot read it back again.
     pub(crate) fn forget(&self, slot: Slot) {
-        lock(&self.valid).retain(|key, _| key.subject.slot != slot);
+        self.valid.lock().retain(|key, _| key.subject.slot != slot);
     }
 }
 
@@ -90,7 +84,7 @@ impl Shared {
     /// Whether the digest of `subject` needs no scan.
     pub(crate) fn is_read_back(&self, subject: Subject) -> bool {
         let key = self.read_back_key(subject);
-        let until = lock(&self.read_backs.valid).get(&key).copied();
+        let until = self.read_backs.valid.lock().get(&key).copied();
         until.is_some_and(|until| Instant::now() < until)
     }
 
@@ -195,7 +189,7 @@ impl Shared {
         // Small slots are cheap to read again, and too many to remember.
         let is_large = validity >= Duration::from_secs(1);
         if is_large && !matches!(store.running_digest(slot, copy, None), Ok(None)) {
-            let mut valid = lock(&self.read_backs.valid);
+            let mut valid = self.read_backs.valid.lock();
             valid.retain(|_, until| now < *until);
             // Another scan may have found damage meanwhile.
             if self.damage.findings(slot, copy) == findings {

@@ -1,8 +1,6 @@
 //! How far this process is in its start, and whether it is about to stop.
 
-use std::sync::{Mutex, MutexGuard};
-
-use crate::types::sync::lock;
+use parking_lot::{Mutex, MutexGuard};
 
 #[derive(Debug)]
 pub(crate) struct Restart(Mutex<State>);
@@ -37,6 +35,6 @@ impl Restart {
     }
 
     pub(crate) fn get(&self) -> MutexGuard<'_, State> {
-        lock(&self.0)
+        self.0.lock()
     }
 }

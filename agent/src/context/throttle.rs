@@ -4,12 +4,13 @@
 use std::{
     collections::BTreeMap,
     num::{NonZeroU64, NonZeroUsize},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
 use annulus_ring::{NodeId, Zone};
 use annulus_util::Pacer;
+use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::Instant,
@@ -18,7 +19,7 @@ use tracing::info;
 
 use crate::{
     guard::{EpochGuard, latency::LatencyMonitor},
-    types::{config::CopyLimits, metrics::Metrics, sync::lock},
+    types::{config::CopyLimits, metrics::Metrics},
 };
 
 pub(crate) mod reads;
@@ -78,7 +79,7 @@ impl Throttle {
 
     /// Reserves `bytes` and returns when they may pass. `None` means that there is no limit.
     fn book(&self, bytes: usize, now: Instant) -> Option<Instant> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.taken = state.taken.saturating_add(bytes as u64);
         let eased = state.eased.and_then(|eased| NonZeroU64::new(eased.rate));
         let rate = self.limit.into_iter().chain(eased).min()?;
@@ -87,13 +88,13 @@ impl Throttle {
 
     /// Whether any bytes passed since the last latency check.
     fn moves(&self) -> bool {
-        lock(&self.state).taken > 0
+        self.state.lock().taken > 0
     }
 
     /// Halves the rate while transfers slow requests down, and otherwise raises it by a quarter. Returns
     /// `Some(Some(rate))` when throttling begins, and `Some(None)` when it ends.
     fn ease(&self, strained: bool) -> Option<Option<u64>> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let taken = std::mem::take(&mut state.taken);
         let was = state.eased;
         let half = |rate: u64| (rate / 2).max(MIN_ADAPTIVE_RATE);
@@ -194,7 +195,7 @@ impl Throttles {
     /// Waits for a permit to receive one more stream from `source`.
     pub(crate) async fn stream_permit_in(&self, source: &NodeId) -> StreamPermit {
         let from_it = {
-            let mut sources = lock(&self.sources);
+            let mut sources = self.sources.lock();
             if !sources.contains_key(source) {
                 // Nodes come and go. Every permit and waiter holds a reference to its semaphore.
                 sources.retain(|_, limit| Arc::strong_count(limit) > 1);
@@ -235,7 +236,7 @@ impl Throttles {
     pub(crate) async fn take_in(&self, zone: Option<&Zone>, bytes: usize) {
         if let (Some(zone), Some(limit)) = (zone, self.limits.bytes_between_zones) {
             let throttle = {
-                let mut zones = lock(&self.zones);
+                let mut zones = self.zones.lock();
                 let fresh = || Arc::new(Throttle::new(Some(limit)));
                 zones.entry(zone.clone()).or_insert_with(fresh).clone()
             };
@@ -297,7 +298,9 @@ mod tests {
         let throttle = Throttle::new(None);
         let now = Instant::now();
         let rate = || {
-            lock(&throttle.state)
+            throttle
+                .state
+                .lock()
                 .eased
                 .map(|eased| eased.rate / MIB as u64)
         };
@@ -336,7 +339,7 @@ mod tests {
         let throttle = Throttle::new(NonZeroU64::new(1_000));
         throttle.book(1_000, Instant::now());
         assert_eq!(throttle.ease(true), None);
-        assert_eq!(lock(&throttle.state).eased, None);
+        assert_eq!(throttle.state.lock().eased, None);
     }
 
     #[tokio::test]
@@ -370,7 +373,7 @@ mod tests {
         for n in 1..=9 {
             drop(throttles.stream_permit_in(&node(n)).await);
         }
-        let known = Vec::from_iter(lock(&throttles.sources).keys().cloned());
+        let known = Vec::from_iter(throttles.sources.lock().keys().cloned());
         assert_eq!(known, [node(0), node(9)]);
     }
 

@@ -3,11 +3,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 
 use annulus_proto::v1;
 use annulus_ring::{Epoch, NodeId, Slot};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::{
     context::Shared,
-    types::{directive::Directive, simulated, sync::lock},
+    types::{directive::Directive, simulated},
 };
 
 pub(crate) struct Inbox {
@@ -56,7 +57,7 @@ impl Inbox {
     pub(super) async fn load(&self) {
         let shared = self.shared.clone();
         let loaded = simulated::blocking(move || Views::load(&shared)).await;
-        lock(&self.state).views = loaded.unwrap_or_default();
+        self.state.lock().views = loaded.unwrap_or_default();
     }
 
     pub(super) fn note_attempt(&self) {
@@ -71,18 +72,18 @@ impl Inbox {
 
     /// This node's cluster and newest epoch, for a handshake.
     pub(super) fn lineage(&self, with_view: bool) -> v1::Lineage {
-        lock(&self.state).views.lineage(&self.shared, with_view)
+        self.state.lock().views.lineage(&self.shared, with_view)
     }
 
     /// The highest batch ID that a directive has covered.
     pub(super) fn horizon(&self) -> Option<u64> {
-        let pending = lock(&self.state).pending_directive.clone();
+        let pending = self.state.lock().pending_directive.clone();
         let last = pending.or_else(|| self.directives.borrow().clone());
         last.map(|last| last.horizon)
     }
 
     pub(super) fn receive_view(&self, message: &v1::View) -> Result<(), WireError> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if let Some(view) = state.views.receive(&self.shared, message)? {
             (state.pending_view, state.is_open) = (Some(view), true);
             self.deliver(&mut state);
@@ -93,7 +94,7 @@ impl Inbox {
     /// Takes a directive from a stream that opened after the last vouch. The vouches that it does not
     /// contradict are settled: a later declaration that the peer has stopped covers its present process.
     pub(super) fn receive_directive(&self, directive: Directive) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if let Some(view) = state.views.newest() {
             let (snapshot, restarted) = (view.lookup.snapshot(), self.restarted_here(view));
             let vouches = &mut self.shared.marks.get().resume.vouches;
@@ -112,7 +113,7 @@ impl Inbox {
 
     /// Takes a peer's view, if it continues this node's own.
     pub(super) fn receive_fetched(&self, message: v1::View) -> Result<(), Unusable> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if self.shared.has_leader() || self.shared.offer().is_none() {
             return Err(Unusable::Unwanted);
         }
@@ -123,7 +124,7 @@ impl Inbox {
 
     /// Starts from the saved view, unless a leader has sent one. Returns whether it did.
     pub(super) fn use_saved(&self) -> Result<bool, Unusable> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if self.shared.has_leader() {
             return Ok(false);
         }
@@ -138,7 +139,7 @@ impl Inbox {
 
     /// Lets a restarted cache node adopt its newest view.
     pub(super) fn open(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.is_open = true;
         self.deliver(&mut state);
     }
@@ -146,7 +147,7 @@ impl Inbox {
     /// Withdraws the view that is not adopted yet, and lets the leader's next one count as new even at an
     /// equal epoch.
     pub(super) fn withdraw(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.views.expect_again();
         state.pending_view = None;
         self.views.send_replace(None);
@@ -154,7 +155,7 @@ impl Inbox {
 
     /// Forgets the vouch for a peer that is known to serve no longer.
     pub(super) fn settle(&self, peer: &NodeId) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         self.shared.marks.get().resume.vouches.remove(peer);
         self.shared.outage.unsaved.notify_one();
         self.deliver(&mut state);
@@ -194,6 +195,6 @@ impl Inbox {
         if let Some(directive) = state.pending_directive.take_if(|_| doubted.is_empty()) {
             self.directives.send_replace(Some(directive));
         }
-        *lock(&self.shared.outage.doubted) = doubted;
+        *self.shared.outage.doubted.lock() = doubted;
     }
 }

@@ -5,7 +5,7 @@ use std::{
     future::Future,
     pin::pin,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
@@ -13,15 +13,13 @@ use std::{
 
 use annulus_ring::{Slot, admission::NodeView};
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 use tokio::{sync::Notify, time::Instant};
 
-use crate::{
-    guard::{
-        latency::Served,
-        meter::{Meter, Metered},
-    },
-    types::sync::lock,
+use crate::guard::{
+    latency::Served,
+    meter::{Meter, Metered},
 };
 
 type Counts = SmallVec<(Tag, u32), 1>;
@@ -53,7 +51,7 @@ impl Table {
     }
 
     fn lock(&self, slot: Slot) -> Option<MutexGuard<'_, Counts>> {
-        self.running.get(slot.index()).map(lock)
+        self.running.get(slot.index()).map(Mutex::lock)
     }
 
     fn none(&self, slot: Slot, of: impl Fn(Tag) -> bool) -> bool {

@@ -13,7 +13,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::Duration,
@@ -33,7 +33,7 @@ use crate::{
         window::{Moment, Window},
     },
     store::Copy,
-    types::{metrics::Metrics, policy::RingPolicy, sync::lock},
+    types::{metrics::Metrics, policy::RingPolicy},
 };
 
 pub(crate) mod addressed;
@@ -49,6 +49,7 @@ pub(crate) mod trust;
 pub(crate) mod window;
 
 use flight::{Flight, Tag, Token};
+use parking_lot::Mutex;
 
 pub use annulus_ring::admission::{
     Group, Intent, NodeView, Peer, Place, Refusal, ReplicaStamp, SourceStamp, Stamp,
@@ -284,11 +285,11 @@ impl EpochGuard {
     /// up, or if the epoch is unknown, as before feature level 4.
     #[must_use]
     pub fn down_epoch(&self) -> Option<Epoch> {
-        *lock(&self.inner.down_epoch)
+        *self.inner.down_epoch.lock()
     }
 
     pub(crate) fn set_down_epoch(&self, epoch: Option<Epoch>) {
-        *lock(&self.inner.down_epoch) = epoch;
+        *self.inner.down_epoch.lock() = epoch;
     }
 
     /// The state of the ring's refills, for the view last passed to `begin_epoch`. `None` if it refills no replicas.
@@ -306,21 +307,21 @@ impl EpochGuard {
     /// `None` if the ring was never recovered, or if its last recovery may have left stale entries.
     #[must_use]
     pub fn kept_generation(&self) -> Option<Generation> {
-        *lock(&self.inner.kept_generation)
+        *self.inner.kept_generation.lock()
     }
 
     pub(crate) fn set_kept_generation(&self, generation: Option<Generation>) {
-        *lock(&self.inner.kept_generation) = generation;
+        *self.inner.kept_generation.lock() = generation;
     }
 
     /// What this cache node has failed to move in the last session in which that happened.
     pub(crate) fn warm_up_loss(&self) -> Option<WarmUpLoss> {
-        *lock(&self.inner.warm_up_loss)
+        *self.inner.warm_up_loss.lock()
     }
 
     /// Applies `add` to the loss of `session`, unless a later session has one.
     pub(crate) fn add_warm_up_loss(&self, session: SessionId, add: impl FnOnce(&mut WarmUpLoss)) {
-        let mut known = lock(&self.inner.warm_up_loss);
+        let mut known = self.inner.warm_up_loss.lock();
         known.take_if(|loss| loss.session < session.0);
         let loss = known.get_or_insert(WarmUpLoss {
             session: session.0,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use annulus_proto::v1::StoreReset;
 
 use super::EpochGuard;
-use crate::{identity::integrity::now_seconds, types::sync::lock};
+use crate::identity::integrity::now_seconds;
 
 impl EpochGuard {
     /// How long the agent repeats a [`Self::report_reset`].
@@ -16,7 +16,7 @@ impl EpochGuard {
     /// `annulus check` shows `message` as the warning `entries_lost` if `is_loss`, and otherwise as the notice
     /// `store_reset`. `at_seconds` is the Unix time of the event, or `None` for now. The agent does not save the report.
     pub fn report_reset(&self, message: &str, is_loss: bool, at_seconds: Option<u64>) {
-        *lock(&self.inner.store_reset) = Some(StoreReset {
+        *self.inner.store_reset.lock() = Some(StoreReset {
             message: message.to_owned(),
             lost: is_loss,
             at_ms: at_seconds.unwrap_or_else(now_seconds).saturating_mul(1_000),
@@ -33,7 +33,7 @@ impl EpochGuard {
     }
 
     pub(crate) fn recent_reset(&self) -> Option<StoreReset> {
-        let reset = lock(&self.inner.store_reset).clone()?;
+        let reset = self.inner.store_reset.lock().clone()?;
         // The clock may have been set back.
         let age = now_seconds().abs_diff(reset.at_ms / 1_000);
         (age < Self::RESET_REPORT_TIME.as_secs()).then_some(reset)

@@ -9,10 +9,10 @@ use std::{
     collections::BTreeMap,
     io,
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard},
 };
 
 use annulus_ring::{Epoch, Generation, Incarnation, NodeId};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -24,7 +24,7 @@ use super::{
     positions::StorePositions,
     resume::ResumeRecord,
 };
-use crate::types::{simulated, slot_set::SlotSet, sync::lock};
+use crate::types::{simulated, slot_set::SlotSet};
 
 const FILE: &str = "marks";
 /// The bounds of the random jump at a start. Two starts from one copy practically never overlap.
@@ -154,12 +154,12 @@ impl MarkFile {
 
     /// The marks in memory. Changes become durable with the next [`Self::advance`].
     pub(crate) fn get(&self) -> MutexGuard<'_, Marks> {
-        lock(&self.marks)
+        self.marks.lock()
     }
 
     /// Raises the mark and syncs the file. Returns the mark, which may now be sent to peers. Blocks.
     pub(crate) fn advance(&self) -> Result<u64, IdentityError> {
-        let mut disk = lock(&self.disk);
+        let mut disk = self.disk.lock();
         let marks = {
             let mut marks = self.get();
             marks.own = marks.own.saturating_add(1);

@@ -14,17 +14,17 @@ use std::{
     io,
     num::NonZeroU32,
     path::{Path, PathBuf},
-    sync::Mutex,
 };
 
 use annulus_ring::{
     ClusterId, Epoch, FeatureLevel, Generation, HashName, Incarnation, NodeId, RingName, Slot,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use self::disk::Disk;
-use crate::types::{simulated, sync::lock};
+use crate::types::simulated;
 
 const FILE: &str = "identity";
 const LOCK: &str = "lock";
@@ -191,13 +191,13 @@ impl IdentityFile {
 
     /// Unlocks the directory, after any write in progress has ended.
     pub(crate) fn unlock(&self) {
-        lock(&self.writer).directory_lock = None;
+        self.writer.lock().directory_lock = None;
     }
 
     /// The last identity that was written durably.
     #[must_use]
     pub fn get(&self) -> Identity {
-        lock(&self.current).clone()
+        self.current.lock().clone()
     }
 
     /// Applies `change` and blocks until it is durable. After an error, the identity in memory is
@@ -206,7 +206,7 @@ impl IdentityFile {
     /// # Errors
     /// [`IdentityError::Io`].
     pub fn update(&self, change: impl FnOnce(&mut Identity)) -> Result<Identity, IdentityError> {
-        let mut writer = lock(&self.writer);
+        let mut writer = self.writer.lock();
         if writer.directory_lock.is_none() {
             // The directory was unlocked, so another process may own the file by now.
             return Err(IdentityError::InUse {
@@ -218,7 +218,7 @@ impl IdentityFile {
         if next != self.get() {
             let written = writer.disk.replace(&to_json(&next));
             written.map_err(io_error("write", &self.path))?;
-            *lock(&self.current) = next.clone();
+            *self.current.lock() = next.clone();
         }
         Ok(next)
     }

@@ -8,16 +8,14 @@ use std::{
     fs::{self, File},
     io::{self, Write},
     path::{Path, PathBuf},
-    sync::Mutex,
 };
 
 use annulus_proto::v1;
 use annulus_util::{drop_unwritten, write_atomically};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message;
 use sha2::{Digest, Sha256};
-
-use crate::types::sync::lock;
 
 /// The file is rewritten at this many records, which bounds the replay at startup.
 const MAX_RECORDS: usize = 128;
@@ -63,7 +61,7 @@ impl ViewLog {
 
     /// Makes the next staged view replace the file, so that it may repeat the last epoch.
     pub(crate) fn start_over(&self) {
-        *lock(&self.staged) = Staged::default();
+        *self.staged.lock() = Staged::default();
     }
 
     /// Queues `received`, or its `full` form if the file is due for a rewrite.
@@ -73,7 +71,7 @@ impl ViewLog {
         manifest: &Bytes,
         full: impl FnOnce() -> v1::View,
     ) {
-        let mut staged = lock(&self.staged);
+        let mut staged = self.staged.lock();
         let appends = staged.records.split_first().is_some_and(|(first, rest)| {
             rest.len() + 1 < MAX_RECORDS
                 && rest.iter().map(Bytes::len).sum::<usize>() < first.len() + SLACK
@@ -91,8 +89,8 @@ impl ViewLog {
 
     /// Makes every staged view durable. After a failure, the next call rewrites the file.
     pub(crate) fn sync(&self) -> io::Result<()> {
-        let mut open = lock(&self.file);
-        let mut staged = lock(&self.staged);
+        let mut open = self.file.lock();
+        let mut staged = self.staged.lock();
         let from = if open.is_some() { staged.written } else { 0 };
         let bytes = staged.records[from..].concat();
         staged.written = staged.records.len();

@@ -4,13 +4,12 @@ use std::sync::Arc;
 
 use annulus_proto::v1;
 use annulus_ring::NodeId;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use super::detour::Peer;
 use crate::{
     context::Shared,
     store::{Clock, Record},
-    types::sync::lock,
 };
 
 /// The response header of `Identify` that holds [`Clock::now`].
@@ -22,7 +21,7 @@ impl Shared {
     }
 
     fn clock_of(&self, node: &NodeId) -> Arc<Clock> {
-        lock(&self.clocks).entry(node.clone()).or_default().clone()
+        self.clocks.lock().entry(node.clone()).or_default().clone()
     }
 
     pub(super) fn with_time<T>(&self, message: T) -> Response<T> {

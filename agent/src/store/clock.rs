@@ -1,13 +1,12 @@
 //! Translates the deadlines of cache entries between the clocks of two hosts.
 
 use std::{
-    sync::{LazyLock, Mutex},
+    sync::LazyLock,
     time::{Duration, Instant, SystemTime},
 };
 
 use bytes::Bytes;
-
-use crate::types::sync::lock;
+use parking_lot::Mutex;
 
 /// How long a reading stays in use, which bounds the harm of a clock that is set.
 const READING_INTERVAL_MS: i64 = 1_000;
@@ -69,30 +68,30 @@ impl Clock {
 
     /// Whether a translation needs a new reading first: the last one is imprecise, or a second old.
     pub fn is_due(&self) -> bool {
-        let estimate = lock(&self.0);
+        let estimate = self.0.lock();
         let is_old = |at| Self::now() - at >= READING_INTERVAL_MS;
         !estimate.is_precise || estimate.read_at.is_none_or(is_old)
     }
 
     /// Whether the last reading was quick, or agreed with the one before it.
     pub fn is_precise(&self) -> bool {
-        lock(&self.0).is_precise
+        self.0.lock().is_precise
     }
 
     /// Records that the other clock showed `remote` at some time since [`Self::now`] was `asked`.
     pub fn observe(&self, asked: i64, remote: i64) {
-        lock(&self.0).observe(asked, remote, Self::now());
+        self.0.lock().observe(asked, remote, Self::now());
     }
 
     /// The time of this process at which the other clock shows `deadline`, and at least 1. A number below 1
     /// is not a deadline, and is returned unchanged.
     pub fn to_local(&self, deadline: i64) -> i64 {
-        shift(deadline, lock(&self.0).offset.saturating_neg())
+        shift(deadline, self.0.lock().offset.saturating_neg())
     }
 
     /// The inverse of [`Self::to_local`].
     pub fn to_remote(&self, deadline: i64) -> i64 {
-        shift(deadline, lock(&self.0).offset)
+        shift(deadline, self.0.lock().offset)
     }
 }
 

@@ -7,13 +7,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::ControlFlow,
-    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
 use annulus_ring::Slot;
 use annulus_util::Backoff;
 use futures::future::join;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
@@ -26,7 +27,7 @@ use crate::{
     guard::NodeView,
     identity::integrity::{DAY_SECONDS, Pass, ScrubProgress, now_seconds},
     store::{Copy, RangeStore, StoreError},
-    types::{simulated, sync::lock},
+    types::simulated,
 };
 
 /// The file that an operator creates in the agent's directory to begin a pass now.
@@ -149,7 +150,9 @@ impl Scrub {
             let listed = self.shared.store.call(|store| Ok(store.unchecked())).await;
             let listed = listed.unwrap_or_default();
             let known = BTreeSet::from_iter(listed.iter().copied());
-            lock(&self.tried).retain(|replica, (at, _)| at.is_none() || known.contains(replica));
+            self.tried
+                .lock()
+                .retain(|replica, (at, _)| at.is_none() || known.contains(replica));
             let (began, mut is_outdated) = (Instant::now(), false);
             for replica in listed {
                 if self.check(held, replica).await && began.elapsed() >= self.shared.config.tend {
@@ -170,14 +173,14 @@ impl Scrub {
         }
         let scanned = self.scan(held, replica).await;
         let took = scanned.as_ref().map_or(Duration::ZERO, |(_, took)| *took);
-        if let Some((at, pauses)) = lock(&self.tried).get_mut(&replica) {
+        if let Some((at, pauses)) = self.tried.lock().get_mut(&replica) {
             *at = Some(Instant::now() + pauses.next_ceiling().max(took));
         }
         scanned.is_some()
     }
 
     fn claim(&self, replica: Replica) -> bool {
-        let (mut tried, now) = (lock(&self.tried), Instant::now());
+        let (mut tried, now) = (self.tried.lock(), Instant::now());
         let fresh = || (Some(now), Backoff::new(RETRY.0, RETRY.1));
         let (at, _) = tried.entry(replica).or_insert_with(fresh);
         at.take_if(|at| *at <= now).is_some()

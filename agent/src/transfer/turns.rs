@@ -1,14 +1,10 @@
 //! Bounds how many incoming replicas are at work, because each then takes about 10 KiB of memory.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_ring::Handle;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::types::sync::lock;
 
 /// Enough to fill two batches of reads per stream, so that the next is ready when one ends.
 const TURNS_PER_STREAM: usize = 128;
@@ -40,7 +36,7 @@ impl Turns {
 
     pub(super) async fn wait(&self, owner: Option<Handle>, phase: Phase) -> OwnedSemaphorePermit {
         let new = || Arc::new(Semaphore::new(self.per_owner));
-        let queue = Arc::clone(lock(&self.queues).entry((owner, phase)).or_insert_with(new));
+        let queue = Arc::clone(self.queues.lock().entry((owner, phase)).or_insert_with(new));
         queue.acquire_owned().await.expect("it is never closed")
     }
 }

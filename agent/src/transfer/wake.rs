@@ -2,22 +2,20 @@
 //!
 //! A node can have thousands of them. Waking all at every seal would lengthen the write pause.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_ring::Slot;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::{context::Shared, types::sync::lock};
+use crate::context::Shared;
 
 #[derive(Clone, Default)]
 pub(super) struct Wakers(Arc<Mutex<BTreeMap<Slot, Arc<Notify>>>>);
 
 impl Wakers {
     pub(super) fn of(&self, slot: Slot) -> Arc<Notify> {
-        lock(&self.0).entry(slot).or_default().clone()
+        self.0.lock().entry(slot).or_default().clone()
     }
 
     /// Subscribes before it returns, so transfers started afterwards miss no change.
@@ -44,7 +42,7 @@ impl Wakers {
                 if !all && !joint && view.epoch() == old_view.epoch() {
                     continue;
                 }
-                for (slot, waker) in lock(&self.0).iter() {
+                for (slot, waker) in self.0.lock().iter() {
                     if all
                         || view.reign(*slot) != old_view.reign(*slot)
                         || (joint && new.joint.get(slot) != old.joint.get(slot))

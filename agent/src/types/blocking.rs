@@ -10,12 +10,13 @@ use std::{
     any::TypeId,
     collections::BTreeMap,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{simulated, sync::lock};
+use super::simulated;
 
 /// The call returned no result.
 #[derive(Debug, thiserror::Error)]
@@ -59,9 +60,9 @@ impl Pool {
     }
 
     fn submit(&self, kind: TypeId, job: Job) -> Ticket {
-        let queue = lock(&self.queues).entry(kind).or_default().clone();
+        let queue = self.queues.lock().entry(kind).or_default().clone();
         let id = {
-            let mut state = lock(&queue);
+            let mut state = queue.lock();
             let id = state.next_id;
             state.next_id += 1;
             state.waiting.insert(id, job);
@@ -93,13 +94,13 @@ struct Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         // The job's destructor runs after the lock is released.
-        let _job = lock(&self.queue).waiting.remove(&self.id);
+        let _job = self.queue.lock().waiting.remove(&self.id);
     }
 }
 
 /// Starts a worker if a job needs one and `limit` allows it.
 fn add_worker(queue: &Arc<Queue>, limit: usize) {
-    let mut state = lock(queue);
+    let mut state = queue.lock();
     if state.waiting.is_empty() || state.is_worker_starting || state.workers >= limit {
         return;
     }
@@ -111,14 +112,14 @@ fn add_worker(queue: &Arc<Queue>, limit: usize) {
 }
 
 fn work(queue: &Arc<Queue>, limit: usize) {
-    let mut state = lock(queue);
+    let mut state = queue.lock();
     state.is_worker_starting = false;
     while let Some((_, job)) = state.waiting.pop_first() {
         drop(state);
         add_worker(queue, limit);
         // A panic closes the job's result channel, which informs its caller.
         drop(catch_unwind(AssertUnwindSafe(job)));
-        state = lock(queue);
+        state = queue.lock();
     }
     state.workers -= 1;
 }

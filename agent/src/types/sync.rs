@@ -1,13 +1,6 @@
-//! Helpers for locks and timers.
-
-use std::sync::{Mutex, MutexGuard, PoisonError};
+//! A timer that may be unset.
 
 use tokio::time::{Instant, sleep_until};
-
-/// Locks `mutex`, even if a thread panicked while holding it.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Sleeps until `deadline`, or forever if there is none.
 pub(crate) async fn wait_until(deadline: Option<Instant>) {

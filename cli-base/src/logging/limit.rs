@@ -3,10 +3,10 @@
 use std::{
     collections::HashMap,
     fmt::Debug,
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tracing::{Event, Level, Subscriber, field::Field};
 use tracing_subscriber::{Layer, layer::Context};
 
@@ -104,7 +104,7 @@ impl Windows {
 
 impl<S: Subscriber> Layer<S> for RateLimit {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
-        let windows = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let windows = || self.0.lock();
         let now = Instant::now();
         let summaries = windows().expire(now);
         for summary in summaries {

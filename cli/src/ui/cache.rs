@@ -1,12 +1,8 @@
 //! Shares answers among browser tabs. Only requests trigger refreshes, so an idle dashboard makes no calls.
 
-use std::{
-    collections::HashMap,
-    hash::Hash,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, hash::Hash, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::{sync::watch, time::Instant};
 
@@ -126,7 +122,7 @@ impl<K: Clone + Eq + Hash> Cache<K> {
     where
         F: Future<Output = Answer> + Send + 'static,
     {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         let previous = match entries.get(&key) {
             Some(entry) if !entry.needs_refresh(interval) => return Some(entry.clone()),
             Some(entry) => entry.latest.borrow().clone(),
@@ -197,7 +193,7 @@ mod tests {
         for key in 0..2 * CAPACITY {
             assert_eq!(get(&cache, key, Duration::MAX, key).await, Some(key));
         }
-        assert_eq!(cache.0.lock().expect("not poisoned").len(), CAPACITY);
+        assert_eq!(cache.0.lock().len(), CAPACITY);
         let running =
             (0..2 * CAPACITY).filter_map(|key| cache.entry(key, Duration::ZERO, |_| pending()));
         assert_eq!(running.count(), CAPACITY);

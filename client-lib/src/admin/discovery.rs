@@ -1,7 +1,5 @@
 //! Keeps a long-lived admin client connected while servers are replaced.
 
-use std::sync::PoisonError;
-
 use annulus_proto::{convert, v1::RingDetail};
 
 use super::{AdminClient, AdminError, CallMode, Read};
@@ -35,10 +33,7 @@ impl AdminClient {
         servers: impl Iterator<Item = &'a str>,
     ) {
         let cluster = convert::cluster_id("cluster_id", cluster_id).ok();
-        *self
-            .learned_from
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = cluster;
+        *self.learned_from.lock() = cluster;
         self.endpoints.learn(servers);
     }
 }

@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -166,10 +166,7 @@ impl AdminClient {
         let mut replies = BTreeMap::from_iter(join_all(others).await);
         replies.insert(first, Reply::Member(identity));
         let mut doubtful = doubtful_endpoints(&replies)?;
-        let learned_from = *self
-            .learned_from
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let learned_from = *self.learned_from.lock();
         if learned_from == Some(cluster) {
             return Ok(Some(cluster));
         }
@@ -282,7 +279,7 @@ impl AdminClient {
             return None;
         }
         let cluster = self.learned_from.lock();
-        *cluster.unwrap_or_else(PoisonError::into_inner)
+        *cluster
     }
 
     /// Whether the client's role may ask for the cluster ID. Any other role can only fetch snapshots,

@@ -4,7 +4,7 @@ use std::{
     collections::HashMap,
     convert::Infallible,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll},
@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Request, Response};
 use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
 use tonic::{Code, Status, body::Body, codegen::Body as HttpBody, server::NamedService};
 use tower::Service;
 
@@ -80,13 +81,9 @@ impl Clone for Origin {
 }
 
 impl Calls {
-    fn detached(&self) -> MutexGuard<'_, Detached> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The detached writes that count for a request to `slot`.
     fn detached_writes(&self, slot: Option<Slot>) -> u64 {
-        let detached = self.detached();
+        let detached = self.0.lock();
         let Some(slot) = slot else {
             return detached.all;
         };
@@ -102,7 +99,7 @@ impl Calls {
         let Origin::Call(call) = origin else {
             return;
         };
-        let mut detached = self.detached();
+        let mut detached = self.0.lock();
         *detached.by_slot.entry(slot).or_default() += 1;
         detached.all += 1;
         match call.upgrade() {

@@ -1,17 +1,14 @@
 //! The connections of routed and forwarded calls. A node gets more of them as its calls pile up, so that open or
 //! unread streams delay no other call.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use annulus_daemon::listener::{MAX_UNREAD_STREAMS, STREAM_WINDOW};
 use annulus_ring::Endpoint;
 use annulus_security::KeptChannel;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Status, body::Body};
 use tower::ServiceExt as _;
@@ -108,17 +105,13 @@ impl Pool {
         }))
     }
 
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<Endpoint, Node>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The connection for the next call, or `None` if `method` has reached its limit.
     fn choose(
         &self,
         endpoint: &Endpoint,
         method: &str,
     ) -> Result<Option<Arc<KeptChannel>>, DialError> {
-        let (mut nodes, now) = (self.nodes(), Instant::now());
+        let (mut nodes, now) = (self.nodes.lock(), Instant::now());
         if nodes.len() >= MAX_CHANNELS && !nodes.contains_key(endpoint) {
             nodes.clear();
         }
@@ -153,7 +146,7 @@ impl Pool {
     }
 
     fn open_stream(&self, endpoint: &Endpoint, method: &str) -> Option<Arc<()>> {
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         let streams = &mut nodes.get_mut(endpoint)?.streams;
         if !streams.contains_key(method) {
             // A forwarding node's callers choose the names.

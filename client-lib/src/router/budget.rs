@@ -1,10 +1,8 @@
 //! The retry budget shared by all requests of a router.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Limits a router's retries to unresponsive nodes, so that an unhealthy ring receives little more than
@@ -63,7 +61,7 @@ impl RetryBucket {
 
     /// Adds `by` to the balance. Returns false instead if the balance would become negative.
     fn change(&self, by: f64) -> bool {
-        let mut left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut left = self.left.lock();
         let (saved, then) = *left;
         let now = Instant::now();
         let per_second = f64::from(self.budget.per_second);

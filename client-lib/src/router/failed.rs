@@ -2,14 +2,12 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
 use annulus_ring::NodeId;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Nodes that recently failed to respond, so that later requests try them last. This affects only the
@@ -27,13 +25,9 @@ impl FailedNodes {
     /// The most nodes to track, which bounds memory in a mass failure.
     const MAX_TRACKED: usize = 1_024;
 
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, (u32, Instant)>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn remember(&self, node: &NodeId) {
         let now = Instant::now();
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         if nodes.len() >= Self::MAX_TRACKED {
             nodes.retain(|_, (_, until)| *until > now);
         }
@@ -48,7 +42,7 @@ impl FailedNodes {
 
     pub(super) fn record_success(&self, node: &NodeId) {
         if self.any.load(Ordering::Relaxed) {
-            let mut nodes = self.nodes();
+            let mut nodes = self.nodes.lock();
             nodes.remove(node);
             self.any.store(!nodes.is_empty(), Ordering::Relaxed);
         }
@@ -59,7 +53,7 @@ impl FailedNodes {
             return Vec::new();
         }
         let now = Instant::now();
-        let nodes = self.nodes();
+        let nodes = self.nodes.lock();
         nodes
             .iter()
             .filter(|(_, (_, until))| *until > now)

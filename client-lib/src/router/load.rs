@@ -1,11 +1,9 @@
 //! Counts in-flight requests per node, for load-based replica selection.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_ring::{Epoch, Generation, NodeId, Snapshot};
+use parking_lot::Mutex;
 
 /// The load that this router puts on each node. Other clients' requests are not visible.
 #[derive(Debug, Default)]
@@ -24,7 +22,7 @@ pub(super) struct InFlight {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        let mut loads = self.loads.lock();
+        let mut loads = self.loads.in_flight.lock();
         if let Some(load) = loads.get_mut(&self.node) {
             *load -= 1;
             if *load == 0 {
@@ -35,15 +33,10 @@ impl Drop for InFlight {
 }
 
 impl Loads {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, u64>> {
-        let in_flight = self.in_flight.lock();
-        in_flight.unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the total weight of all members.
     pub(super) fn weights(&self, snapshot: &Snapshot) -> u64 {
         let place = (snapshot.generation, snapshot.epoch);
-        let mut known = self.weights.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.weights.lock();
         if known.0 != place {
             let weights = snapshot
                 .members
@@ -55,7 +48,7 @@ impl Loads {
     }
 
     pub(super) fn begin(self: &Arc<Self>, node: &NodeId) -> InFlight {
-        *self.lock().entry(node.clone()).or_default() += 1;
+        *self.in_flight.lock().entry(node.clone()).or_default() += 1;
         InFlight {
             loads: Arc::clone(self),
             node: node.clone(),
@@ -63,10 +56,10 @@ impl Loads {
     }
 
     pub(super) fn of(&self, node: &NodeId) -> u64 {
-        self.lock().get(node).copied().unwrap_or_default()
+        self.in_flight.lock().get(node).copied().unwrap_or_default()
     }
 
     pub(super) fn total(&self) -> u64 {
-        self.lock().values().sum()
+        self.in_flight.lock().values().sum()
     }
 }

@@ -1,13 +1,11 @@
 //! Each ring's recovery manifest, encoded once per epoch for all agents.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::BTreeMap;
 
 use annulus_membership::State;
 use annulus_ring::{Checksum, RingName};
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 #[derive(Debug, Default)]
 pub(crate) struct Manifests(Mutex<BTreeMap<RingName, (Checksum, Bytes)>>);
@@ -15,7 +13,7 @@ pub(crate) struct Manifests(Mutex<BTreeMap<RingName, (Checksum, Bytes)>>);
 impl Manifests {
     pub(crate) fn get(&self, state: &State, name: &RingName) -> Option<Bytes> {
         let ring = state.rings.get(name)?;
-        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.lock();
         if cache
             .get(name)
             .is_none_or(|(checksum, _)| *checksum != ring.checksum)

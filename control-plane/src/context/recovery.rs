@@ -3,10 +3,7 @@
 //! Agents repeat their reports, so a new leader has them all within seconds. Until a
 //! recovery is committed, only this in-memory record freezes the ring.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeMap;
 
 use annulus_membership::{
     Rejection, State,
@@ -14,6 +11,7 @@ use annulus_membership::{
 };
 use annulus_proto::v1;
 use annulus_ring::{Generation, NodeId, RingName};
+use parking_lot::Mutex;
 
 /// A node that has not repeated its report for this long counts as absent.
 const REPORT_TTL_MS: u64 = 10_000;
@@ -106,17 +104,14 @@ impl Survey {
 }
 
 impl Recoveries {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<RingName, Survey>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn with_survey<T>(
         &self,
         state: &State,
         ring: &RingName,
         read: impl FnOnce(&Survey) -> T,
     ) -> Option<T> {
-        self.lock()
+        self.0
+            .lock()
             .get(ring)
             .filter(|survey| survey.generation == generation(state, ring))
             .map(read)
@@ -140,7 +135,7 @@ impl Recoveries {
         report: Report,
         now_ms: u64,
     ) -> v1::RecoveryAck {
-        let mut rings = self.lock();
+        let mut rings = self.0.lock();
         let generation = generation(state, ring);
         let survey = rings.entry(ring.clone()).or_default();
         if survey.generation != generation {
@@ -198,19 +193,20 @@ impl Recoveries {
 
     /// The generation of the newest backup restore that any node has seen.
     pub(crate) fn history(&self, ring: &RingName) -> Generation {
-        self.lock()
+        self.0
+            .lock()
             .get(ring)
             .map_or(Generation(0), |survey| survey.history)
     }
 
     /// The build of a reporting agent.
     pub(crate) fn build(&self, ring: &RingName, node: &NodeId) -> Option<v1::Build> {
-        Some(self.lock().get(ring)?.seen.get(node)?.1.clone())
+        Some(self.0.lock().get(ring)?.seen.get(node)?.1.clone())
     }
 
     /// Rings that nodes report and the servers do not know.
     pub(crate) fn unknown_rings(&self) -> Vec<RingName> {
-        let rings = self.lock();
+        let rings = self.0.lock();
         let unknown = rings
             .iter()
             .filter(|(_, survey)| survey.generation.is_none());
@@ -219,7 +215,7 @@ impl Recoveries {
 
     /// Drops old reports and finished recoveries.
     pub(crate) fn prune(&self, state: &State, now_ms: u64) {
-        self.lock().retain(|ring, survey| {
+        self.0.lock().retain(|ring, survey| {
             survey.expire(now_ms);
             survey.generation == generation(state, ring)
                 && (survey.generation.is_some() || !survey.nodes.is_empty())

@@ -5,13 +5,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use annulus_membership::{Boot, Report, Reports, RingState, reports::Problem};
 use annulus_proto::v1::{Build, Load, TaskOrder, TaskResult, TlsStatus};
 use annulus_ring::{Endpoint, Epoch, Incarnation, NodeId, RingName};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, time::Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -128,7 +129,7 @@ impl ControlStreams {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Sets the Raft term that this server leads, or `None` on a follower. If the term changed, closes

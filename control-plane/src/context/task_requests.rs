@@ -1,11 +1,9 @@
 //! The leader's memory of recent task requests, through which a request's attempts share one answer.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use annulus_proto::v1::{NodeTaskRequest, NodeTaskResponse};
+use parking_lot::Mutex;
 use tonic::Status;
 
 /// The number of requests to remember. The audit trail answers for older ones.
@@ -31,7 +29,7 @@ impl TaskRequests {
         if request.request_id.is_empty() {
             return SharedProgress::default();
         }
-        let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.0.lock();
         let known = recent
             .iter()
             .find(|(at, seen, _)| *at == term && seen == request);

@@ -1,12 +1,10 @@
 //! Views of rings, which a read can examine for as long as it needs without delaying a commit or a report.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_membership::{Reports, RequestId, RingState, SlotTotals, State};
 use annulus_ring::RingName;
+use parking_lot::Mutex;
 
 use super::Context;
 
@@ -38,7 +36,7 @@ pub(crate) struct TotalsCache(Mutex<BTreeMap<RingName, Arc<SlotTotals>>>);
 
 impl TotalsCache {
     fn of(&self, state: &State, name: &RingName, ring: &RingState) -> Arc<SlotTotals> {
-        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.lock();
         match cache.get(name) {
             Some(totals) if totals.describes(ring) => return Arc::clone(totals),
             Some(_) => {}

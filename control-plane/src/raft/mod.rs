@@ -58,8 +58,6 @@ pub mod dial;
 #[doc(hidden)]
 pub mod testing;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use dial::Dial;
 pub use divergence::Divergence;
 pub use error::{InitError, ProposeError, ReadError, StartError};
@@ -74,8 +72,3 @@ pub use service::RaftService;
 pub use shared::{Applied, Shared};
 pub use standing::{Leader, Role, Standing, Voter};
 pub use timing::Timing;
-
-/// Locks `mutex`, even if a thread panicked while it held the lock.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

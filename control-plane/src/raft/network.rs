@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use annulus_proto::v1;
@@ -21,6 +21,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend};
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
 use tonic::{Request, Status};
@@ -32,7 +33,7 @@ use super::outages::Outages;
 use super::pipeline::{self, Transport, malformed};
 use super::runtime::{LARGE_MESSAGE_BYTES, offload_if};
 use super::types::{Snapshot, TypeConfig, Vote};
-use super::{Shared, Timing, Voter, lock, stored, wire};
+use super::{Shared, Timing, Voter, stored, wire};
 
 /// The metadata field with the recipient's server ID. It keeps a server that took over another's address
 /// from responding in its place.
@@ -109,12 +110,12 @@ impl Peers {
     /// Records the servers' addresses. When they change, drops the channels to all other addresses.
     pub(super) fn set_addresses(&self, servers: &BTreeMap<u64, Voter>) {
         let current = servers.iter().map(|(id, server)| (id, &server.endpoint));
-        let mut addresses = lock(&self.addresses);
+        let mut addresses = self.addresses.lock();
         if !current.clone().eq(addresses.iter()) {
             *addresses = current
                 .map(|(id, endpoint)| (*id, endpoint.clone()))
                 .collect();
-            let mut channels = lock(&self.channels);
+            let mut channels = self.channels.lock();
             channels.retain(|(endpoint, _), _| addresses.values().any(|known| known == endpoint));
         }
     }
@@ -149,7 +150,7 @@ impl Peers {
         endpoint: &str,
         lane: Lane,
     ) -> Result<RaftClient<KeptChannel>, DialError> {
-        let mut channels = lock(&self.channels);
+        let mut channels = self.channels.lock();
         let key = (endpoint.to_owned(), lane);
         let channel = match channels.get(&key) {
             Some(channel) => channel.clone(),
@@ -240,7 +241,7 @@ pub(super) fn root_cause(status: &Status) -> String {
 impl Peer {
     fn client(&mut self, lane: Lane) -> Result<RaftClient<KeptChannel>, RpcError> {
         // openraft keeps a replication stream when the address of its target changes.
-        if let Some(current) = lock(&self.peers.addresses).get(&self.target) {
+        if let Some(current) = self.peers.addresses.lock().get(&self.target) {
             self.endpoint.clone_from(current);
         }
         let client = self.peers.client(&self.endpoint, lane);
@@ -356,7 +357,10 @@ impl Transport for Peer {
     }
 
     fn is_outdated(&self) -> bool {
-        let has_moved = lock(&self.peers.addresses)
+        let has_moved = self
+            .peers
+            .addresses
+            .lock()
             .get(&self.target)
             .is_some_and(|current| *current != self.endpoint);
         has_moved || self.stream_level != self.peers.shared.level()

@@ -1,12 +1,10 @@
 //! Rate-limited log messages about failing calls to other servers.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use super::lock;
 
 const WARN_EVERY: Duration = Duration::from_secs(30);
 
@@ -37,7 +35,9 @@ impl Outage {
 
 impl Outages {
     pub(super) fn failed(&self, server: u64, endpoint: &str, problem: &str, cause: &str) {
-        let to_report = lock(&self.0)
+        let to_report = self
+            .0
+            .lock()
             .entry(server)
             .or_default()
             .fail(Instant::now());
@@ -47,7 +47,9 @@ impl Outages {
     }
 
     pub(super) fn succeeded(&self, server: u64, endpoint: &str) {
-        let recovered = lock(&self.0)
+        let recovered = self
+            .0
+            .lock()
             .get_mut(&server)
             .is_some_and(|outage| std::mem::take(&mut outage.reported_down));
         if recovered {

@@ -1,11 +1,12 @@
 //! The replicated state as the rest of the server reads it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use annulus_membership::State;
 use annulus_proto::snapshot_store::SnapshotStore;
 use annulus_ring::{Epoch, FeatureLevel, Generation, RingName, Snapshot};
+use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use super::{Divergence, newest::Newest, state_hash::StateHashes};
@@ -59,19 +60,19 @@ impl Shared {
     /// Runs `reader` on the state and the snapshot store at one log index. No entry is applied meanwhile,
     /// so `reader` must be quick and do no I/O.
     pub fn read<T>(&self, reader: impl FnOnce(&State, &SnapshotStore) -> T) -> T {
-        let inner = self.inner.read().unwrap_or_else(PoisonError::into_inner);
+        let inner = self.inner.read();
         reader(&inner.state, &inner.snapshot_store)
     }
 
     /// Reads the state together with its log index.
     pub(super) fn read_indexed<T>(&self, reader: impl FnOnce(u64, &State) -> T) -> T {
-        let inner = self.inner.read().unwrap_or_else(PoisonError::into_inner);
+        let inner = self.inner.read();
         reader(inner.index, &inner.state)
     }
 
     /// Copies the state and the snapshot store at one log index.
     pub(super) fn copy(&self) -> Inner {
-        let inner = self.inner.read().unwrap_or_else(PoisonError::into_inner);
+        let inner = self.inner.read();
         inner.clone()
     }
 
@@ -113,12 +114,12 @@ impl Shared {
 
     /// A ring's newest snapshot in decoded form. `None` after a restart, until the ring's next epoch.
     pub(crate) fn newest(&self, ring: &RingName) -> Option<Arc<Snapshot>> {
-        let inner = self.inner.read().unwrap_or_else(PoisonError::into_inner);
+        let inner = self.inner.read();
         Some(Arc::clone(&inner.newest.get(ring)?.snapshot))
     }
 
     pub(super) fn write<T>(&self, writer: impl FnOnce(&mut Inner) -> T) -> T {
-        let mut inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.write();
         writer(&mut inner)
     }
 

@@ -1,16 +1,17 @@
 //! Hashes of the replicated state at recent log indexes, computed off the apply path.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_membership::{HashCache, State};
 use annulus_proto::v1;
 use annulus_ring::FeatureLevel;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Shared, lock, spawn_blocking};
+use super::{Shared, spawn_blocking};
 
 /// Busy servers are rarely at the same index, so to get comparable hashes they all hash their state at
 /// multiples of this index.
@@ -42,7 +43,7 @@ pub(super) struct StateHashes {
 impl StateHashes {
     /// Queues the state at `index` for hashing.
     pub(super) fn checkpoint(&self, index: u64, state: State) {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         if pending.len() == PENDING {
             pending.pop_front();
         }
@@ -51,12 +52,12 @@ impl StateHashes {
 
     /// Makes the next hashes read the whole state.
     pub(super) fn expire_cache(&self) {
-        *lock(&self.refreshed) = None;
+        *self.refreshed.lock() = None;
     }
 
     /// How to compute the hashes that start at `now`.
     fn cache_at(&self, now: Instant) -> HashCache {
-        let mut refreshed = lock(&self.refreshed);
+        let mut refreshed = self.refreshed.lock();
         if refreshed.is_some_and(|last| now < last + REFRESH_INTERVAL) {
             return HashCache::Reuse;
         }
@@ -67,7 +68,7 @@ impl StateHashes {
     /// Hashes the queued states and the current one. Returns all kept hashes, oldest first.
     pub(super) async fn recent(&self, shared: &Shared) -> Vec<v1::StateHash> {
         let mut known = self.known.clone().lock_owned().await;
-        let mut states: BTreeMap<u64, State> = lock(&self.pending).drain(..).collect();
+        let mut states: BTreeMap<u64, State> = self.pending.lock().drain(..).collect();
         shared.read_indexed(|index, state| {
             if !known.contains_key(&index) {
                 states.entry(index).or_insert_with(|| state.clone());

@@ -3,9 +3,10 @@
 
 mod rings;
 
-use std::sync::{Arc, Mutex, PoisonError, atomic::AtomicU64};
+use std::sync::{Arc, atomic::AtomicU64};
 
 use annulus_ring::{Endpoint, FeatureLevel};
+use parking_lot::Mutex;
 use prometheus_client::{
     encoding::{EncodeLabelSet, text},
     metrics::{family::Family, gauge::Gauge},
@@ -82,7 +83,7 @@ impl Metrics {
     }
 
     fn register(&self, context: &Context) {
-        let mut registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut registry = self.registry.lock();
         context.publisher.metrics.register(&mut registry);
         context.gate.register(&mut registry);
         context.node.metrics().register(&mut registry);
@@ -141,7 +142,7 @@ impl Metrics {
 
     /// Encodes all metrics in the OpenMetrics text format.
     pub(crate) fn text(&self, context: &Arc<Context>) -> String {
-        let registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
+        let registry = self.registry.lock();
         self.gauges.refresh(context);
         let mut out = String::new();
         // Writing to a string cannot fail.

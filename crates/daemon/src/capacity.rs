@@ -1,12 +1,9 @@
 //! Bounds the closures that run or wait. A closure that has begun cannot be canceled, so the others wait here,
 //! where a caller that leaves takes its closure along. A move's steps do not pass through here.
 
-use std::{
-    num::NonZeroUsize,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{num::NonZeroUsize, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, timeout, timeout_at},
@@ -45,17 +42,11 @@ impl Capacity {
         }
     }
 
-    fn narrow_until(&self) -> MutexGuard<'_, Instant> {
-        self.narrow_until
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs fewer closures for a while, if the room is full. In a storage with one lock, each read of a move waits
     /// for all running closures, and a few keep that storage just as busy.
     pub fn make_way(&self) {
         if self.running.available_permits() == 0 {
-            *self.narrow_until() = Instant::now() + NARROW_TIME;
+            *self.narrow_until.lock() = Instant::now() + NARROW_TIME;
         }
     }
 
@@ -69,7 +60,7 @@ impl Capacity {
         let turn = async {
             let locks = locks.await;
             let _running = self.running.clone().acquire_owned().await.ok()?;
-            let (until, narrow) = (*self.narrow_until(), &self.narrow);
+            let (until, narrow) = (*self.narrow_until.lock(), &self.narrow);
             let _narrow = match Instant::now() < until {
                 true => timeout_at(until, narrow.clone().acquire_owned())
                     .await

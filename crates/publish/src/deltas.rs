@@ -1,10 +1,7 @@
 //! Deltas from older epochs to a published one. Each is computed once per base epoch, and shared by this
 //! server's watch streams and control streams.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_proto::{
     convert::EpochRef,
@@ -13,6 +10,7 @@ use annulus_proto::{
     v1::{self, watch_event::Event},
 };
 use annulus_ring::{Checksum, Epoch, RingName, Snapshot};
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::{frames::Frame, hub::Published};
@@ -33,12 +31,12 @@ pub(crate) struct Deltas {
 
 impl Deltas {
     fn known(&self, base: EpochRef) -> Option<LazyDelta> {
-        let all = self.by_base.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.by_base.lock();
         all.get(&(base.epoch, base.checksum)).map(Arc::clone)
     }
 
     fn enter(&self, base: EpochRef) -> Option<LazyDelta> {
-        let mut all = self.by_base.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.by_base.lock();
         let key = (base.epoch, base.checksum);
         if all.len() >= MAX_BASES && !all.contains_key(&key) {
             return None;

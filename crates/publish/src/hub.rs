@@ -5,7 +5,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -16,6 +16,7 @@ use annulus_proto::{
 };
 use annulus_ring::{Checksum, ClusterId, Epoch, Generation, Lookup, RingName, Snapshot};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{OnceCell, watch},
     time::Instant,
@@ -94,29 +95,26 @@ pub struct Hub {
 }
 
 impl Hub {
-    fn rings(&self) -> MutexGuard<'_, BTreeMap<RingName, Newest>> {
-        self.rings.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Subscribes to the newest snapshot of `ring`. `None` if the ring is not published here.
     #[must_use]
     pub fn subscribe(&self, ring: &RingName) -> Option<watch::Receiver<Arc<Published>>> {
-        self.rings().get(ring).map(watch::Sender::subscribe)
+        self.rings.lock().get(ring).map(watch::Sender::subscribe)
     }
 
     pub(crate) fn newest(&self, ring: &RingName) -> Option<Arc<Published>> {
-        self.rings()
+        self.rings
+            .lock()
             .get(ring)
             .map(|newest| Arc::clone(&newest.borrow()))
     }
 
     /// Stops serving the rings that `keep` rejects, and ends their streams.
     pub fn retain(&self, keep: impl Fn(&RingName) -> bool) {
-        self.rings().retain(|ring, _| keep(ring));
+        self.rings.lock().retain(|ring, _| keep(ring));
     }
 
     pub(crate) fn servers(&self) -> MutexGuard<'_, v1::ServerList> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.servers.lock()
     }
 
     pub(crate) fn servers_version(&self) -> u64 {
@@ -166,10 +164,7 @@ impl Hub {
             return None;
         }
         let key = (self.servers_version(), servers.log_index);
-        let mut cached = newest
-            .servers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut cached = newest.servers.lock();
         cached.take_if(|(made_for, _)| *made_for != key);
         let (_, frame) = cached.get_or_insert_with(|| {
             let list = v1::ServerList {
@@ -183,7 +178,7 @@ impl Hub {
 
     fn servers_changed(&self) {
         self.servers_version.fetch_add(1, Ordering::Release);
-        for newest in self.rings().values() {
+        for newest in self.rings.lock().values() {
             newest.send_modify(|_| {});
         }
     }
@@ -191,7 +186,10 @@ impl Hub {
     /// The generation and epoch of the newest snapshot of `ring`.
     #[must_use]
     pub fn place(&self, ring: &RingName) -> Option<(Generation, Epoch)> {
-        self.rings().get(ring).map(|newest| newest.borrow().place())
+        self.rings
+            .lock()
+            .get(ring)
+            .map(|newest| newest.borrow().place())
     }
 
     /// Publishes a snapshot and wakes the streams, unless it is no newer than the current one. `decoded`
@@ -203,7 +201,7 @@ impl Hub {
         bytes: v1::SnapshotBytes,
         decoded: Option<Arc<Snapshot>>,
     ) {
-        let mut rings = self.rings();
+        let mut rings = self.rings.lock();
         let (generation, epoch) = place;
         let decoded = decoded.filter(|snapshot| (snapshot.generation, snapshot.epoch) == place);
         let published = |before: Option<&Published>| {

@@ -1,12 +1,9 @@
 //! Metrics of watch streams, by ring.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::atomic::AtomicU64, time::Duration};
 
 use annulus_ring::RingName;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
@@ -133,7 +130,7 @@ impl Metrics {
 
     /// Removes the series of all rings for which `keep` returns false.
     pub fn retain(&self, keep: impl Fn(&RingName) -> bool) {
-        self.rings().retain(|ring| {
+        self.rings.lock().retain(|ring| {
             let kept = keep(ring);
             if !kept {
                 self.remove(ring);
@@ -160,13 +157,9 @@ impl Metrics {
         }
     }
 
-    fn rings(&self) -> MutexGuard<'_, BTreeSet<RingName>> {
-        self.rings.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Hold the guard while creating the ring's series, so that `retain` cannot miss one.
     fn track(&self, ring: &RingName) -> MutexGuard<'_, BTreeSet<RingName>> {
-        let mut rings = self.rings();
+        let mut rings = self.rings.lock();
         rings.insert(ring.clone());
         rings
     }

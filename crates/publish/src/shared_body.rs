@@ -8,7 +8,7 @@
 use std::{
     convert::Infallible,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures::{Stream, future::BoxFuture};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
+use parking_lot::Mutex;
 use tonic::{body::Body, server::NamedService};
 use tower::Service;
 
@@ -40,7 +41,7 @@ impl SharedBody {
     }
 
     fn take(&self) -> Option<Frames> {
-        let mut frames = self.frames.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut frames = self.frames.lock();
         frames.take()
     }
 }

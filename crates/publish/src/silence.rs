@@ -4,11 +4,12 @@
 use std::{
     io::{self, IoSlice},
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::Instant,
@@ -25,16 +26,12 @@ impl Default for Silence {
 }
 
 impl Silence {
-    fn last(&self) -> MutexGuard<'_, Instant> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn reset(&self) {
-        *self.last() = Instant::now();
+        *self.0.lock() = Instant::now();
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
-        self.last().elapsed()
+        self.0.lock().elapsed()
     }
 }
 

@@ -3,12 +3,13 @@
 use std::{
     collections::{BTreeMap, VecDeque, btree_map::Entry},
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use annulus_proto::convert::EpochRef;
 use annulus_ring::{Epoch, RingName};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{Settings, connection::KEEPALIVE_TIMEOUT, silence::Silence};
@@ -262,8 +263,8 @@ impl Inner {
 }
 
 impl Watchers {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Inner> {
+        self.inner.lock()
     }
 
     /// Registers a new stream.

@@ -18,7 +18,7 @@ use std::{
     net::SocketAddr,
     path::PathBuf,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -31,6 +31,7 @@ use annulus_proto::{
 use annulus_publish::{Publisher, Refusal, Settings, Source};
 use annulus_ring::{Checksum, Endpoint, Epoch, Generation, RingName};
 use annulus_security::{Gate, Limits, Role, Tls};
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::{encoding::text, registry::Registry};
 use prost::Message as _;
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
@@ -270,7 +271,7 @@ impl Relay {
 
 impl Inner {
     fn rings(&self) -> MutexGuard<'_, BTreeMap<RingName, Ring>> {
-        self.rings.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rings.lock()
     }
 
     /// Enforces the saved revocations before the first request, by watching one cached ring. Its snapshot

@@ -5,13 +5,14 @@
 
 use std::{
     fmt,
-    sync::{Arc, Mutex},
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
 use futures::future::BoxFuture;
 use http::{HeaderName, HeaderValue, Request, Response};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{
     Code,
@@ -20,7 +21,7 @@ use tonic::{
 };
 use tower::{Service, ServiceExt as _};
 
-use crate::{Tls, lock};
+use crate::Tls;
 
 /// A response header: `true` if the request named another cluster, ring or node, else `false`.
 pub const MISDIRECTED_HEADER: &str = "annulus-misdirected";
@@ -80,7 +81,7 @@ impl KeptChannel {
     /// No call is then in flight when the old certificate ends its connection. Call it before cloning.
     #[must_use]
     pub fn with_renewal(mut self, tls: Option<Tls>) -> Self {
-        lock(&self.connection).version = tls.as_ref().map(Tls::redial_version);
+        self.connection.lock().version = tls.as_ref().map(Tls::redial_version);
         self.tls = tls;
         self
     }
@@ -94,14 +95,14 @@ impl KeptChannel {
 
     /// Schedules a reconnect. Call it when a response's body shows that the wrong peer answered.
     pub fn reconnect(&self) {
-        lock(&self.connection).suspect = true;
+        self.connection.lock().suspect = true;
     }
 
     /// The current plain channel, which neither sets headers nor examines responses.
     #[must_use]
     pub fn current(&self) -> Channel {
         let version = self.tls.as_ref().map(Tls::redial_version);
-        let mut connection = lock(&self.connection);
+        let mut connection = self.connection.lock();
         let is_misdirected = connection.suspect && connection.dialed.elapsed() >= REDIAL_INTERVAL;
         if (is_misdirected || version > connection.version)
             && let Some(channel) = (self.dial)()
@@ -148,7 +149,7 @@ impl Service<Request<Body>> for KeptChannel {
         Box::pin(async move {
             let response = channel.oneshot(request).await?;
             if suggests_wrong_party(&response) {
-                lock(&connection).suspect = true;
+                connection.lock().suspect = true;
             }
             Ok(response)
         })

@@ -24,8 +24,6 @@ mod requirement;
 mod stream;
 mod tls;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use caller::{CALLER_HEADER, Caller};
 pub use credentials::TlsFiles;
 pub use dial::{Expect, handshake_failure, is_wrong_role};
@@ -40,7 +38,3 @@ pub use kept::{KeptChannel, MISDIRECTED_HEADER};
 pub use limits::Limits;
 pub use tls::{Mode, Tls};
 pub use tokio_rustls::{self, rustls};
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

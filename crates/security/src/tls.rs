@@ -5,19 +5,20 @@ use std::{
     fmt,
     str::FromStr,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant, SystemTime},
 };
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
     Error, Expiry, Identity, Role, TlsFiles,
     certificate::Usage,
     credentials::{Contents, Credentials},
-    handshake, lock,
+    handshake,
     requirement::Requirement,
 };
 
@@ -162,7 +163,7 @@ impl Tls {
     #[must_use]
     pub fn reload_error(&self) -> Option<String> {
         self.reload_if_stale();
-        lock(&self.0.loaded).error.as_ref().map(Error::to_string)
+        self.0.loaded.lock().error.as_ref().map(Error::to_string)
     }
 
     /// Reads the files now.
@@ -171,7 +172,7 @@ impl Tls {
     /// As for [`Self::load`], or the new certificate is outside its validity period, has lost
     /// an extended key usage or does not suit the listener.
     pub fn reload(&self) -> Result<(), Error> {
-        self.reload_locked(&mut lock(&self.0.last_read))
+        self.reload_locked(&mut self.0.last_read.lock())
     }
 
     /// Checks that the certificate suits a listener with one of `roles`, reached at `host`.
@@ -200,14 +201,14 @@ impl Tls {
                 ),
             }
         }
-        lock(&self.0.requirements).extend(requirements);
+        self.0.requirements.lock().extend(requirements);
         Ok(())
     }
 
     /// Adds a check to later reloads.
     #[cfg(feature = "server")]
     pub(crate) fn require(&self, requirement: Requirement) {
-        lock(&self.0.requirements).push(requirement);
+        self.0.requirements.lock().push(requirement);
     }
 
     /// Replaces the revoked identities, each written `ROLE/NAME`. Their connections are closed.
@@ -239,12 +240,12 @@ impl Tls {
 
     pub(crate) fn current(&self) -> Arc<Credentials> {
         self.reload_if_stale();
-        lock(&self.0.loaded).credentials.clone()
+        self.0.loaded.lock().credentials.clone()
     }
 
     /// How long the current CA bundle has been in use.
     pub(crate) fn trust_age(&self) -> Duration {
-        lock(&self.0.loaded).trusted_since.elapsed()
+        self.0.loaded.lock().trusted_since.elapsed()
     }
 
     /// Rises whenever open connections may rest on a certificate that will soon be invalid.
@@ -258,7 +259,7 @@ impl Tls {
     }
 
     pub(crate) fn reload_if_stale(&self) {
-        if let Ok(mut last_read) = self.0.last_read.try_lock()
+        if let Some(mut last_read) = self.0.last_read.try_lock()
             && last_read.elapsed() >= RELOAD_INTERVAL
         {
             // A failure is logged and kept for `reload_error`.
@@ -270,7 +271,7 @@ impl Tls {
         let result = self.replace_if_changed();
         *last_read = Instant::now();
         let failures = {
-            let mut loaded = lock(&self.0.loaded);
+            let mut loaded = self.0.loaded.lock();
             let previous = std::mem::replace(&mut loaded.error, result.clone().err());
             if previous != loaded.error {
                 loaded.failures = 0;
@@ -289,13 +290,13 @@ impl Tls {
 
     fn replace_if_changed(&self) -> Result<(), Error> {
         let files = &self.0.files;
-        let old = lock(&self.0.loaded).credentials.clone();
+        let old = self.0.loaded.lock().credentials.clone();
         let contents = Contents::read(files)?;
         if contents == old.contents {
             return Ok(());
         }
         let new = Credentials::new(files, contents, Some(&old))?;
-        new.check(&lock(&self.0.requirements))
+        new.check(&self.0.requirements.lock())
             .map_err(|error| Error::file(&files.cert, error))?;
         // Peers may trust roots that this process does not, so this is not an error.
         if !new.trusts_itself() {
@@ -307,7 +308,7 @@ impl Tls {
         }
         let expires = humantime::format_rfc3339_seconds(new.expiry.at);
         tracing::info!(identity = %new.identity, %expires, "reloaded the TLS files");
-        let mut loaded = lock(&self.0.loaded);
+        let mut loaded = self.0.loaded.lock();
         if new.trust_version != old.trust_version {
             loaded.trusted_since = Instant::now();
         }
@@ -324,10 +325,6 @@ impl PartialEq for Tls {
 }
 
 impl Eq for Tls {}
-
-// Reloads and revocations replace whole values, so a panic cannot expose a partial update.
-impl std::panic::UnwindSafe for Tls {}
-impl std::panic::RefUnwindSafe for Tls {}
 
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,16 +1,9 @@
 //! Fair locks by key, which exist only while they are held or awaited.
 
-use std::{
-    collections::HashMap,
-    hash::Hash,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashMap, hash::Hash, sync::Arc};
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Each key's lock, and how many [`Locked`] hold or await it.
 type Table<K> = Arc<Mutex<HashMap<K, (Arc<tokio::sync::Mutex<()>>, usize)>>>;
@@ -41,7 +34,7 @@ impl<K: Clone + Ord + Hash> Locks<K> {
         };
         for key in keys {
             let mutex = {
-                let mut table = lock(&self.0);
+                let mut table = self.0.lock();
                 let (mutex, users) = table.entry(key.clone()).or_default();
                 *users += 1;
                 Arc::clone(mutex)
@@ -56,7 +49,7 @@ impl<K: Clone + Ord + Hash> Locks<K> {
 impl<K: Eq + Hash> Drop for Locked<K> {
     fn drop(&mut self) {
         self.guards.clear();
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         for key in &self.keys {
             if let Some((_, users)) = table.get_mut(key) {
                 *users -= 1;
@@ -81,6 +74,6 @@ mod tests {
         assert!(locks.lock(&[1, 2]).now_or_never().is_none());
         assert!(locks.lock(&[1]).now_or_never().is_some());
         drop(second);
-        assert!(lock(&locks.0).is_empty());
+        assert!(locks.0.lock().is_empty());
     }
 }

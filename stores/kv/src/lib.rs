@@ -47,8 +47,6 @@ pub mod pb {
     include!("generated/annulus.kv.v1.rs");
 }
 
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
-
 pub use annulus_agent::AgentStatus;
 pub use annulus_agent::{CopyLimits, HandOver};
 pub use annulus_security::Limits;
@@ -65,15 +63,3 @@ pub use server::{
 #[doc(inline)]
 pub use store::engine;
 pub use tags::{Entry, OwnedTags, Services, Tags, Txn};
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn read_lock<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
-    lock.read().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn write_lock<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
-    lock.write().unwrap_or_else(PoisonError::into_inner)
-}

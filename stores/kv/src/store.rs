@@ -44,7 +44,7 @@ use std::{
     fs::File,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -56,6 +56,7 @@ use annulus_agent::{
 };
 use annulus_ring::{Epoch, Position, Slot};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use prometheus_client::metrics::{
     counter::Counter,
     histogram::{Histogram, exponential_buckets},
@@ -78,10 +79,7 @@ use self::{
     writer::{Committer, Work, Writer},
 };
 pub(crate) use self::{snapshot::SlotSnapshot, writer::Done};
-use crate::{
-    engine::{EngineError, EngineKind, Redb},
-    lock, read_lock, write_lock,
-};
+use crate::engine::{EngineError, EngineKind, Redb};
 
 /// The default of [`StoreOptions::memory_bytes`].
 pub const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
@@ -187,7 +185,7 @@ pub struct StoreStats {
 
 impl Shared {
     fn committing_since(&self) -> MutexGuard<'_, Option<tokio::time::Instant>> {
-        lock(&self.committing_since)
+        self.committing_since.lock()
     }
 
     /// Measures the disk; see [`Disk::measure`].
@@ -205,14 +203,14 @@ impl Shared {
 
     /// Notes that a replica needs a read-back, and returns the error for the read that found this.
     fn damaged(&self, id: AreaId, slot: Slot) -> StoreError {
-        lock(&self.suspects).insert(id);
+        self.suspects.lock().insert(id);
         let what = "a part of the replica".to_owned();
         StoreError::Damaged { slot, what }
     }
 
     /// The error for a read of a replica from which the engine has discarded rows.
     fn awaits_read_back(&self, slot: Slot) -> StoreError {
-        let what = match &*lock(&self.damaged_file) {
+        let what = match &*self.damaged_file.lock() {
             Some(file) => format!("the file {}", file.display()),
             None => "a part of the replica".to_owned(),
         };
@@ -228,14 +226,14 @@ impl Shared {
     }
 
     fn catalog(&self) -> RwLockReadGuard<'_, Catalog> {
-        read_lock(&self.catalog)
+        self.catalog.read()
     }
 
     fn publish(&self, outcome: Outcome, jobs: usize) {
         self.stats.commits.inc();
         self.stats.jobs.inc_by(jobs as u64);
         self.swept_tombstones.inc_by(outcome.swept);
-        let mut catalog = write_lock(&self.catalog);
+        let mut catalog = self.catalog.write();
         catalog.summary = outcome.summary;
         for (id, area) in outcome.areas {
             match area {
@@ -247,7 +245,7 @@ impl Shared {
                 }
                 None => {
                     catalog.remove(id);
-                    lock(&self.suspects).remove(&id);
+                    self.suspects.lock().remove(&id);
                 }
             }
         }
@@ -419,7 +417,7 @@ impl Store {
 
     /// Makes `notices` part of the store's health, which the agent reports.
     pub(crate) fn show_notices(&self, notices: &Arc<crate::tags::Notices>) {
-        *lock(&self.shared().notices) = Arc::downgrade(notices);
+        *self.shared().notices.lock() = Arc::downgrade(notices);
     }
 
     /// For tests: makes the disk count as full, or as it is measured.

@@ -93,14 +93,6 @@ pub(crate) async fn send_write(
     }
 }
 
-/// The refusal of a write, if it was refused.
-pub(crate) fn refusal(result: &pb::WriteResult) -> Option<&pb::Refused> {
-    match result.result.as_ref()? {
-        pb::write_result::Result::Refused(refused) => Some(refused),
-        pb::write_result::Result::Written(_) => None,
-    }
-}
-
 /// The cluster ID in `view`, encoded for [`CLUSTER_HEADER`].
 pub(crate) fn cluster_id(view: &NodeView) -> Option<Bytes> {
     let id = view.lookup.as_ref()?.snapshot().cluster_id;

@@ -4,13 +4,14 @@ use std::{
     any::Any,
     collections::VecDeque,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, Waker, ready},
 };
 
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tonic::body::Body;
 
@@ -147,10 +148,6 @@ struct Uncut {
     reader: Waker,
 }
 
-fn lock(shared: &Mutex<Uncut>) -> MutexGuard<'_, Uncut> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Cuttable {
     /// When `cut` resolves, `body` is dropped and its reader gets an error.
     pub(super) fn wrap(body: Body, cut: impl Future<Output = ()> + Send + 'static) -> Body {
@@ -169,7 +166,7 @@ impl Cuttable {
                 _ = dropped => {}
                 () = cut => {
                     if let Some(shared) = watched.upgrade() {
-                        let mut uncut = lock(&shared);
+                        let mut uncut = shared.lock();
                         uncut.body = None;
                         uncut.reader.wake_by_ref();
                     }
@@ -188,7 +185,7 @@ impl HttpBody for Cuttable {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let mut uncut = lock(&self.shared);
+        let mut uncut = self.shared.lock();
         uncut.reader.clone_from(cx.waker());
         let reason = "the stream was closed, because its slot has moved or its owner is down";
         match &mut uncut.body {
@@ -198,10 +195,10 @@ impl HttpBody for Cuttable {
     }
 
     fn is_end_stream(&self) -> bool {
-        (lock(&self.shared).body.as_ref()).is_some_and(HttpBody::is_end_stream)
+        (self.shared.lock().body.as_ref()).is_some_and(HttpBody::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        (lock(&self.shared).body.as_ref()).map_or_else(SizeHint::new, HttpBody::size_hint)
+        (self.shared.lock().body.as_ref()).map_or_else(SizeHint::new, HttpBody::size_hint)
     }
 }

@@ -5,7 +5,7 @@ use std::{
     future::pending,
     net::{IpAddr, SocketAddr},
     str::FromStr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -25,6 +25,7 @@ use hyper_util::{
     client::legacy::{Client, ResponseFuture},
     rt::TokioIo,
 };
+use parking_lot::Mutex;
 use tokio::{
     sync::{broadcast, watch},
     time::{Instant, sleep},
@@ -208,7 +209,7 @@ impl Forwarder {
         };
         let mut response = match answer {
             Ok(Ok(mut response)) => {
-                if let Some(pool) = self.pools().get_mut(&(to.clone(), protocol)) {
+                if let Some(pool) = self.pools.lock().get_mut(&(to.clone(), protocol)) {
                     pool.unanswered_since = None;
                 }
                 let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
@@ -283,12 +284,8 @@ impl Forwarder {
         Ok(client.request(Request::from_parts(head, body)))
     }
 
-    fn pools(&self) -> MutexGuard<'_, BTreeMap<(Endpoint, Protocol), Pool>> {
-        self.pools.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn client(&self, to: &Endpoint, protocol: Protocol) -> http::Result<Client<Connector, Body>> {
-        let (mut pools, key) = (self.pools(), (to.clone(), protocol));
+        let (mut pools, key) = (self.pools.lock(), (to.clone(), protocol));
         if let Some(pool) = pools.get_mut(&key)
             && (pool.unanswered_since.get_or_insert_with(Instant::now)).elapsed() < SILENCE
         {

@@ -1,8 +1,9 @@
 //! Handles the sidecar's calls.
 
-use std::{collections::BTreeSet, sync::MutexGuard};
+use std::collections::BTreeSet;
 
 use annulus_ring::Slot;
+use parking_lot::MutexGuard;
 
 use super::{
     Ownership, State,

@@ -3,10 +3,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 /// How long a request that was held may keep the next one for its key waiting.
@@ -37,7 +38,7 @@ pub(super) struct Ticket {
 
 impl Lines {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Vec<u8>, Line>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn has(&self, key: &[u8]) -> bool {

@@ -2,7 +2,6 @@
 
 use std::{
     fmt,
-    panic::{RefUnwindSafe, UnwindSafe},
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -33,10 +32,6 @@ pub struct Permit {
     /// Dropping it lets the next held request for the key run.
     pub(super) turn: Option<oneshot::Sender<()>>,
 }
-
-// Released versions had both. A panic leaves the channels intact, although their types do not say so.
-impl UnwindSafe for Permit {}
-impl RefUnwindSafe for Permit {}
 
 impl Permit {
     /// `table` is the locked contents of `shared`.

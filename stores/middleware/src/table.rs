@@ -1,13 +1,10 @@
 //! What a service knows of its ring: the session, the lease, the routes and each slot's status.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::OnceLock, time::Duration};
 
 use annulus_ring::{HashName, NodeId, RingName, Slot, hash::hash_tag, slots::SLOT_BITS};
 use annulus_util::clock::now;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
@@ -218,7 +215,7 @@ pub(super) struct SharedTable {
 impl SharedTable {
     /// After a change that a task may be waiting for, call [`Self::notify`].
     pub(super) fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     pub(super) fn notify(&self) {

@@ -44,15 +44,9 @@ mod tests;
 mod tls;
 mod usage;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use annulus_agent::{CopyLimits, HandOver};
 pub use client::{CacheClient, CacheError};
 pub use node::{RedisNode, RedisNodeConfig, RedisNodeOptions, StartError};
 pub use server::ServerError;
 pub use store::{OpenError, RedisStore};
 pub use tls::RedisTls;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -2,11 +2,12 @@
 
 use std::{
     io,
-    sync::Mutex,
     time::{Duration, Instant},
 };
 
-use crate::{lock, request::Rejected, server::Server};
+use parking_lot::Mutex;
+
+use crate::{request::Rejected, server::Server};
 
 /// The least and the most time between two probes of a server that has failed.
 const PROBE_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
@@ -20,7 +21,7 @@ pub(crate) struct Outage(Mutex<Option<(Instant, Duration)>>);
 impl Outage {
     /// Whether a request should try the server. Of concurrent requests, one becomes the probe.
     fn admits(&self, now: Instant) -> bool {
-        match &mut *lock(&self.0) {
+        match &mut *self.0.lock() {
             Some((next, _)) if now < *next => false,
             Some((next, interval)) => {
                 *next = now + *interval;
@@ -32,7 +33,7 @@ impl Outage {
 
     fn note(&self, has_failed: bool, began: Instant, now: Instant) {
         let interval = ((now - began) * PROBE_SPACING).clamp(PROBE_INTERVAL.0, PROBE_INTERVAL.1);
-        *lock(&self.0) = has_failed.then_some((now + interval, interval));
+        *self.0.lock() = has_failed.then_some((now + interval, interval));
     }
 }
 

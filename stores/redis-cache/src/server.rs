@@ -3,7 +3,7 @@
 use std::{
     net::ToSocketAddrs as _,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -15,12 +15,12 @@ use redis::{
     IntoConnectionInfo as _, RedisError, RedisResult, cmd, io::tcp::TcpSettings,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tracing::warn;
 
 use crate::{
     fence::COPY_KEY,
     load::Tally,
-    lock,
     outage::Outage,
     plaintext,
     session::{Identity, Session, former_replid},
@@ -206,7 +206,7 @@ impl Server {
             url: self.url.clone(),
             info: self.info.clone(),
             tls: self.tls.clone(),
-            client: Mutex::new(lock(&self.client).clone()),
+            client: Mutex::new(self.client.lock().clone()),
             idle: Mutex::default(),
             history: Mutex::default(),
             tally: Mutex::default(),
@@ -237,13 +237,13 @@ impl Server {
         let connect = |client: &Client| client.get_connection_with_timeout(TIMEOUT);
         let renewed = self.tls.client(info).and_then(|client| {
             let connection = connect(&client)?;
-            *lock(&self.client) = client;
+            *self.client.lock() = client;
             Ok(connection)
         });
         match renewed {
             // An issuer may be halfway through replacing the files.
             Err(error) if self.tls.has_files() && !error.is_timeout() => {
-                let last = lock(&self.client).clone();
+                let last = self.client.lock().clone();
                 connect(&last).map_err(|_| error)
             }
             result => result,
@@ -258,21 +258,21 @@ impl Server {
 
     /// Drops the idle connections, which may lead to another server, so that the name is resolved again.
     pub(crate) fn reconnect(&self) {
-        let last = &mut lock(&self.history).reconnected;
+        let last = &mut self.history.lock().reconnected;
         if last.is_none_or(|last| last.elapsed() >= REDIAL_INTERVAL) {
             *last = Some(Instant::now());
-            lock(&self.idle).clear();
+            self.idle.lock().clear();
         }
     }
 
     /// Records whether a request found a valid fence. Reads without one only miss, so this logs the cause.
     pub(crate) fn note_fence(&self, found: bool) {
         if found {
-            lock(&self.history).unfenced = None;
+            self.history.lock().unfenced = None;
             return;
         }
         self.reconnect();
-        let mut history = lock(&self.history);
+        let mut history = self.history.lock();
         let (since, logged) = history.unfenced.get_or_insert((Instant::now(), false));
         if !*logged && since.elapsed() >= UNFENCED_WARNING_DELAY {
             *logged = true;
@@ -286,16 +286,16 @@ impl Server {
 
     /// Makes reads use the script for a while.
     pub(crate) fn fall_back(&self) {
-        lock(&self.history).fell_back = Some(Instant::now());
+        self.history.lock().fell_back = Some(Instant::now());
     }
 
     pub(crate) fn has_fallen_back(&self) -> bool {
-        let fell_back = lock(&self.history).fell_back;
+        let fell_back = self.history.lock().fell_back;
         fell_back.is_some_and(|at| at.elapsed() < FALLBACK_DURATION)
     }
 
     pub(crate) fn tally(&self) -> MutexGuard<'_, Tally> {
-        lock(&self.tally)
+        self.tally.lock()
     }
 
     pub(crate) fn count_transfer_call(&self) {
@@ -350,7 +350,7 @@ impl Server {
         doing: &'static str,
         call: impl Fn(&mut Session) -> RedisResult<T>,
     ) -> Result<T, ServerError> {
-        let kept = lock(&self.idle).pop();
+        let kept = self.idle.lock().pop();
         // A restart or the server's idle timeout closes pooled connections unnoticed.
         kept.map(|session| self.run(session, &call))
             .filter(|result| !result.as_ref().is_err_and(is_closed))
@@ -368,7 +368,7 @@ impl Server {
         let session = self.live().map_err(|source| self.error(doing, source))?;
         self.run(session, call).map_err(|source| {
             if is_closed(&source) {
-                lock(&self.idle).clear();
+                self.idle.lock().clear();
             }
             ServerError {
                 unanswered: source.is_io_error(),
@@ -380,7 +380,7 @@ impl Server {
     /// A connection that is new or was checked just now.
     fn live(&self) -> RedisResult<Session> {
         let refresh = |mut session: Session| session.refresh().map(|()| session);
-        let kept = lock(&self.idle).pop();
+        let kept = self.idle.lock().pop();
         kept.map(refresh)
             .filter(|result| !result.as_ref().is_err_and(is_closed))
             .unwrap_or_else(|| refresh(self.connect()?))
@@ -393,7 +393,7 @@ impl Server {
         call: impl Fn(&mut Session) -> RedisResult<T>,
     ) -> RedisResult<T> {
         let done = call(&mut session)?;
-        let mut idle = lock(&self.idle);
+        let mut idle = self.idle.lock();
         if idle.len() < MAX_IDLE_CONNECTIONS && session.connection.is_open() {
             idle.push(session);
         }

@@ -3,14 +3,11 @@
 //! Reports arrive about twice a second, so one sample may contain three and the next four. Each sample is
 //! therefore scaled from the time that its reports cover to its own length.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use annulus_agent::SlotLoad;
 use annulus_ring::Slot;
+use parking_lot::Mutex;
 
 use crate::{SlotRates, protocol::Load};
 
@@ -59,13 +56,9 @@ impl State {
 }
 
 impl Meter {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records the outcome of a `lease` hook.
     pub fn add_counts(&self, load: Option<&Load>, slot_count: usize, now: Duration) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let (Some(_), Some(load)) = (state.cover(load.is_some(), now), load) else {
             return;
         };
@@ -80,7 +73,7 @@ impl Meter {
 
     /// Records the outcome of a health check.
     pub fn add_rates(&self, rates: Option<&SlotRates>, slot_count: usize, now: Duration) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let (Some(covered), Some(rates)) = (state.cover(rates.is_some(), now), rates) else {
             return;
         };
@@ -102,7 +95,7 @@ impl Meter {
 
     /// The load since the previous call, or `None` if no report has arrived.
     pub fn take(&self, now: Duration) -> Option<SlotLoad> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let sums = std::mem::take(&mut state.sums);
         let previous = state.sampled.replace(now);
         if sums.covered.is_zero() {

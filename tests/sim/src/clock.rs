@@ -1,6 +1,8 @@
 //! A server's wall clock, which can be skewed. The server may display its time, but not depend on it.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// One host's wall clock. Clones share the same clock.
 #[derive(Clone, Debug, Default)]
@@ -18,19 +20,15 @@ pub struct Skew {
 }
 
 impl Clock {
-    fn skew(&self) -> MutexGuard<'_, Skew> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Replaces the clock's offset and drift.
     pub fn set(&self, skew: Skew) {
-        *self.skew() = skew;
+        *self.0.lock() = skew;
     }
 
     /// Returns the clock's reading at the true time `ms`.
     #[must_use]
     pub fn shows(&self, ms: i64) -> u64 {
-        let skew = *self.skew();
+        let skew = *self.0.lock();
         let drift = (ms - skew.since_ms) * skew.drift_percent / 100;
         u64::try_from(ms + skew.ahead_ms + drift).unwrap_or_default()
     }

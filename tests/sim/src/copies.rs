@@ -3,13 +3,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use annulus_agent::{Copy, Holding, RangeStore as _};
 use annulus_kv::Server;
 use annulus_ring::{Epoch, NodeId, Position, Slot};
+use parking_lot::Mutex;
 
 use crate::judge::{Copied, CopyState, Moment, Observation, Recorder};
 
@@ -37,18 +38,10 @@ impl Copies {
         }
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<Slot, CopyState>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn floors(&self) -> MutexGuard<'_, BTreeSet<(Slot, Position)>> {
-        self.floors.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// How often the node collected a replica's tombstones.
     #[must_use]
     pub fn collections(&self) -> usize {
-        self.floors().len()
+        self.floors.lock().len()
     }
 
     fn record(&self, slot: Slot, copy: CopyState, at: Moment, epoch: Epoch) {
@@ -74,7 +67,7 @@ impl Copies {
             let mut held: BTreeMap<Slot, Option<CopyState>> = BTreeMap::new();
             for Holding { slot, copy, .. } in holdings {
                 let floor = server.store().collected(slot, Copy::Live);
-                self.floors().extend(floor.map(|floor| (slot, floor)));
+                self.floors.lock().extend(floor.map(|floor| (slot, floor)));
                 let state = match copy {
                     Copy::Live => Some(CopyState::Complete),
                     Copy::Retained(_) => Some(CopyState::Retained),
@@ -93,7 +86,7 @@ impl Copies {
 
     /// Records the changes since the previous poll, which happened at `last`.
     fn compare(&self, held: BTreeMap<Slot, Option<CopyState>>, epoch: Epoch, last: Moment) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         known.retain(|slot, _| {
             let gone = !held.contains_key(slot);
             if gone {
@@ -114,7 +107,7 @@ impl Copies {
     /// Records all replicas as lost, because the node's disk was wiped.
     pub fn lost(&self) {
         let now = self.seen.now();
-        for slot in std::mem::take(&mut *self.known()).into_keys() {
+        for slot in std::mem::take(&mut *self.known.lock()).into_keys() {
             self.record(slot, CopyState::Lost, now, Epoch(0));
         }
     }

@@ -1,11 +1,8 @@
 //! A simulated disk for redb. After a power loss or a failed sync, unsynced writes may be kept, lost or torn.
 
-use std::{
-    io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use redb::{BackendError, StorageBackend};
 
 /// The unit of atomic writes, in bytes.
@@ -63,7 +60,7 @@ const LYING_SYNC_INTERVAL: u32 = 10;
 
 impl Disk {
     fn state(&self) -> MutexGuard<'_, DiskState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Opens the disk for a new process, invalidating earlier handles. Like a store on real files, it syncs

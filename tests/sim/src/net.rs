@@ -6,7 +6,7 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     task::{Context, Poll},
     time::Duration,
 };
@@ -14,6 +14,7 @@ use std::{
 use annulus_client::DialSettings;
 use futures::Stream;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::{Channel, Endpoint, server::Connected};
 use turmoil::net::{TcpListener, TcpStream};
@@ -86,15 +87,11 @@ impl Connection {
         if self.calls_node && NO_OUTBOUND.with_borrow(|hosts| hosts.contains(&self.host)) {
             return Poll::Ready(Err(io::ErrorKind::HostUnreachable.into()));
         }
-        match &mut *lock(&self.stream) {
+        match &mut *self.stream.lock() {
             Some(stream) => poll(Pin::new(stream)),
             None => Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into())),
         }
     }
-}
-
-fn lock(stream: &Shared) -> MutexGuard<'_, Option<TcpStream>> {
-    stream.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Drop for Connection {
@@ -108,7 +105,7 @@ impl Drop for Connection {
             });
         });
         for stream in gone {
-            drop(lock(&stream).take());
+            drop(stream.lock().take());
         }
     }
 }

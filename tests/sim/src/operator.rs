@@ -45,7 +45,7 @@ pub struct OperatorPlan {
 
 /// A handle to the state that the operator, the clients and the test driver share.
 #[derive(Clone, Debug, Default)]
-pub struct SharedState(std::sync::Arc<std::sync::Mutex<DriverState>>);
+pub struct SharedState(std::sync::Arc<parking_lot::Mutex<DriverState>>);
 
 /// The shared state behind a [`SharedState`].
 #[derive(Clone, Debug, Default)]
@@ -163,12 +163,7 @@ fn operation(request: &AdminRequest) -> &'static str {
 impl SharedState {
     /// Reads or updates the shared state.
     pub fn with<T>(&self, look: impl FnOnce(&mut DriverState) -> T) -> T {
-        look(
-            &mut self
-                .0
-                .lock()
-                .unwrap_or_else(std::sync::PoisonError::into_inner),
-        )
+        look(&mut self.0.lock())
     }
 }
 

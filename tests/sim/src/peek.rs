@@ -3,13 +3,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use annulus_control_plane::raft::{Node, Shared, Standing};
 use annulus_membership::RingState;
 use annulus_proto::v1::SnapshotBytes;
 use annulus_ring::{Availability, Epoch, Member, MemberState, RingName, Slot, Step, place};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::voters::voting;
@@ -95,13 +96,9 @@ pub struct Batch {
 }
 
 impl Peek {
-    fn open(&self) -> MutexGuard<'_, Option<Open>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Attaches to a server that has started.
     pub fn at(&self, node: &Node) {
-        *self.open() = Some(Open {
+        *self.0.lock() = Some(Open {
             shared: Arc::clone(node.shared()),
             standings: node.standings(),
         });
@@ -109,13 +106,13 @@ impl Peek {
 
     /// Detaches from a server that has stopped.
     pub fn close(&self) {
-        *self.open() = None;
+        *self.0.lock() = None;
     }
 
     /// Whether the server is the Raft leader.
     #[must_use]
     pub fn leads(&self) -> bool {
-        let open = self.open();
+        let open = self.0.lock();
         let standing = open.as_ref().map(|open| open.standings.borrow());
         standing.is_some_and(|standing| standing.is_leader())
     }
@@ -123,14 +120,14 @@ impl Peek {
     /// Returns the voters known to this server, or an empty set if it is stopped.
     #[must_use]
     pub fn voting(&self) -> BTreeSet<u64> {
-        let open = self.open();
+        let open = self.0.lock();
         let standing = open.as_ref().map(|open| open.standings.borrow());
         standing.map_or_else(BTreeSet::new, |standing| voting(&standing))
     }
 
     /// Reads the ring, if the server is running and has it.
     pub fn read_ring<T>(&self, ring: &RingName, read: impl FnOnce(&RingState) -> T) -> Option<T> {
-        let open = self.open().clone()?;
+        let open = self.0.lock().clone()?;
         open.shared
             .read(|state, _| Some(read(state.rings.get(ring)?)))
     }
@@ -138,7 +135,7 @@ impl Peek {
     /// The ring's owners and open batches, if the server is running and has the ring.
     #[must_use]
     pub fn ownership(&self, ring: &RingName) -> Option<Ownership> {
-        let open = self.open().clone()?;
+        let open = self.0.lock().clone()?;
         open.shared.read(|state, _| {
             let ring = state.rings.get(ring)?;
             let owner = |slot| ring.by_handle(*ring.slots.list(slot).first()?);
@@ -159,7 +156,7 @@ impl Peek {
     /// The kinds of the open changes and other running operations, and the transition's step.
     #[must_use]
     pub fn activity(&self, ring: &RingName) -> Option<BTreeSet<&'static str>> {
-        let open = self.open().clone()?;
+        let open = self.0.lock().clone()?;
         open.shared.read(|state, _| {
             let ring = state.rings.get(ring)?;
             let changes = ring.changes.values().filter(|one| !one.phase.ended());
@@ -196,7 +193,7 @@ impl Peek {
     /// The ID of a change in the running transition.
     #[must_use]
     pub fn running_change(&self, ring: &RingName) -> Option<u64> {
-        let open = self.open().clone()?;
+        let open = self.0.lock().clone()?;
         open.shared.read(|state, _| {
             let transition = state.rings.get(ring)?.transition.as_ref()?;
             transition.changes.first().map(|change| change.0)
@@ -206,7 +203,7 @@ impl Peek {
     /// The balancer's progress, if the server is running and has the ring.
     #[must_use]
     pub fn balance(&self, ring: &RingName) -> Option<BalanceProgress> {
-        let open = self.open().clone()?;
+        let open = self.0.lock().clone()?;
         open.shared.read(|state, _| {
             let ring = state.rings.get(ring)?;
             let last = ring.balance.rounds.back();
@@ -222,7 +219,7 @@ impl Peek {
     /// The slots of each node that owns any.
     #[must_use]
     pub fn slots_by_owner(&self, ring: &RingName) -> Vec<BTreeSet<Slot>> {
-        let open = self.open().clone();
+        let open = self.0.lock().clone();
         let table = open.and_then(|open| {
             open.shared
                 .read(|state, _| state.rings.get(ring).map(|ring| ring.slots.clone()))
@@ -243,7 +240,7 @@ impl Peek {
     /// replica sets allow. True for a layout that prescribes the owners.
     #[must_use]
     pub fn has_even_owners(&self, ring: &RingName) -> bool {
-        let Some(open) = self.open().clone() else {
+        let Some(open) = self.0.lock().clone() else {
             return false;
         };
         open.shared.read(|state, _| {
@@ -264,7 +261,7 @@ impl Peek {
     /// The slots of `node`, or `None` unless it is an active member with weight.
     #[must_use]
     pub fn share_apart_from(&self, ring: &RingName, node: &str, faulty: &str) -> Option<Share> {
-        let open = self.open().clone()?;
+        let open = self.0.lock().clone()?;
         open.shared.read(|state, _| {
             let ring = state.rings.get(ring)?;
             let named = |name: &str| {
@@ -295,7 +292,7 @@ impl Peek {
     /// Each moving slot, with the first node of its old and of its new replica set.
     #[must_use]
     pub fn moves(&self, ring: &RingName) -> Vec<(Slot, String, String)> {
-        let moves = self.open().clone().and_then(|open| {
+        let moves = self.0.lock().clone().and_then(|open| {
             open.shared.read(|state, _| {
                 let ring = state.rings.get(ring)?;
                 let first = |list: &[_]| Some(ring.by_handle(*list.first()?)?.node_id.to_string());
@@ -311,7 +308,7 @@ impl Peek {
     /// The node that owns `slot`.
     #[must_use]
     pub fn owner(&self, ring: &RingName, slot: Slot) -> Option<String> {
-        self.open().clone()?.shared.read(|state, _| {
+        self.0.lock().clone()?.shared.read(|state, _| {
             let ring = state.rings.get(ring)?;
             Some(
                 ring.by_handle(ring.sets(slot).owner()?)?
@@ -324,7 +321,7 @@ impl Peek {
     /// Whether `node` is a member, in any state.
     #[must_use]
     pub fn is_member(&self, ring: &RingName, node: &str) -> bool {
-        self.open().clone().is_some_and(|open| {
+        self.0.lock().clone().is_some_and(|open| {
             open.shared.read(|state, _| {
                 let mut members = state
                     .rings
@@ -339,7 +336,7 @@ impl Peek {
     /// The stored snapshots that are newer than `after`, oldest first.
     #[must_use]
     pub fn snapshots(&self, ring: &RingName, after: Epoch) -> Vec<SnapshotBytes> {
-        let Some(open) = self.open().clone() else {
+        let Some(open) = self.0.lock().clone() else {
             return Vec::new();
         };
         open.shared.read(|_, store| {
@@ -352,7 +349,7 @@ impl Peek {
     /// Returns the ring's progress as this server sees it.
     #[must_use]
     pub fn progress(&self, ring: &RingName) -> RingProgress {
-        let open = self.open().clone();
+        let open = self.0.lock().clone();
         let Some(open) = open else {
             return RingProgress::default();
         };

@@ -1,15 +1,12 @@
 //! Simulates a join on a ring of plain sidecars, whose `prepare` hook fails or hangs for longer than the warm-up.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use annulus_client::{AdminClient, AdminConfig, AdminError};
 use annulus_proto::v1;
 use annulus_ring::{Endpoint, NodeId, Slot, Step, Weight, Zone};
 use annulus_sidecar::{AgentConfig, Batch, Error, Service, Sidecar, Source};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
 use crate::{faults::Fault, net, record::Record, run::until, world::World};
@@ -37,7 +34,7 @@ struct Hooks {
 
 impl Hooks {
     fn lock(&self) -> MutexGuard<'_, Joiner> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

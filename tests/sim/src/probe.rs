@@ -1,15 +1,12 @@
 //! The clients that measure availability when the driver asks. Each keeps its snapshot on disk, so that it
 //! can restart without the servers.
 
-use std::{
-    path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use annulus_kv::{KvClient, KvClientConfig};
 use annulus_ring::Lookup;
 use futures::future::join_all;
+use parking_lot::Mutex;
 
 use crate::{
     judge::{Act, Value},
@@ -56,7 +53,7 @@ impl Probe {
     }
 
     fn with<T>(&self, look: impl FnOnce(&mut State) -> T) -> T {
-        look(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        look(&mut self.0.lock())
     }
 
     pub(crate) fn ask(&self) {

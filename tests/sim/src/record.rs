@@ -1,9 +1,8 @@
 //! A run's event log, with simulated timestamps. Equal seeds give equal logs.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
 
 /// An event log shared by all simulated hosts.
 #[derive(Clone, Debug, Default)]
@@ -22,10 +21,6 @@ impl Record {
         }
     }
 
-    fn lines(&self) -> MutexGuard<'_, Vec<String>> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Appends a line with the current simulated time.
     pub fn say(&self, who: &str, what: &str) {
         self.say_at(turmoil::sim_elapsed().unwrap_or_default(), who, what);
@@ -37,12 +32,12 @@ impl Record {
         if self.printed {
             println!("{line}");
         }
-        self.lines().push(line);
+        self.lines.lock().push(line);
     }
 
     /// Returns all lines logged so far.
     #[must_use]
     pub fn all(&self) -> Vec<String> {
-        self.lines().clone()
+        self.lines.lock().clone()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -10,6 +10,7 @@ use std::{
 
 use annulus_agent::{EpochGuard, NodeView};
 use annulus_kv::{HandOver, Server};
+use parking_lot::{Mutex, MutexGuard};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The defaults of `annulus kv serve`: the restart window, and the handover's share of the stop timeout.
@@ -37,7 +38,7 @@ impl Supervisor {
     }
 
     fn guard(&self) -> MutexGuard<'_, Option<EpochGuard>> {
-        self.guard.lock().unwrap_or_else(PoisonError::into_inner)
+        self.guard.lock()
     }
 
     /// The view of the last process that started.

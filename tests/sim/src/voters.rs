@@ -2,11 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use annulus_control_plane::raft::{Node, Standing, testing};
+use parking_lot::Mutex;
 
 /// The desired voters and their addresses, which the current leader applies. Initially unset.
 #[derive(Clone, Debug, Default)]
@@ -26,11 +27,11 @@ pub fn voting(standing: &Standing) -> BTreeSet<u64> {
 impl Voters {
     /// Sets the desired voters.
     pub fn set(&self, servers: BTreeMap<u64, String>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = servers;
+        *self.0.lock() = servers;
     }
 
     fn desired(&self) -> BTreeMap<u64, String> {
-        let desired = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let desired = self.0.lock();
         desired.clone()
     }
 

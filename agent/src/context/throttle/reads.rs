@@ -1,17 +1,14 @@
 //! Per-slot reads that wait to share one RPC to a peer.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::Mutex,
-};
+use std::collections::{BTreeMap, VecDeque};
 
 use annulus_proto::v1::{slot_read::Read, slot_result::Outcome};
 use annulus_ring::{Endpoint, NodeId};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::StreamPermit;
-use crate::types::sync::lock;
 
 /// Each kind is batched separately, so a tail never waits for a throttled copy or a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +51,7 @@ pub(crate) struct ReadQueues(Mutex<State>);
 impl ReadQueues {
     /// Queues a read. Returns whether to start a sender task.
     pub(crate) fn push(&self, route: &Route, read: Queued, max_senders: usize) -> bool {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let queue = state.queues.entry(route.clone()).or_default();
         queue.reads.push_back(read);
         let start = queue.senders < max_senders;
@@ -66,7 +63,7 @@ impl ReadQueues {
     pub(crate) fn fill(&self, route: &Route, batch: &mut Vec<Queued>, max: usize) {
         let is_awaited = |queued: &Queued| !queued.reply.is_closed();
         batch.retain(is_awaited);
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let Some(queue) = state.queues.get_mut(route) else {
             return;
         };
@@ -80,7 +77,7 @@ impl ReadQueues {
 
     /// Drops the reads that wait on a route.
     pub(crate) fn clear(&self, route: &Route) {
-        if let Some(queue) = lock(&self.0).queues.get_mut(route) {
+        if let Some(queue) = self.0.lock().queues.get_mut(route) {
             queue.reads.clear();
         }
     }

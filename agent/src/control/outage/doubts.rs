@@ -9,11 +9,7 @@ use futures::future::join_all;
 use tracing::{info, warn};
 
 use super::call;
-use crate::{
-    context::Shared,
-    control::inbox::Inbox,
-    types::{simulated, sync::lock},
-};
+use crate::{context::Shared, control::inbox::Inbox, types::simulated};
 
 /// The file that an operator creates in the agent's directory to confirm that the peers are stopped.
 const CONFIRM_FILE: &str = "confirm-stopped";
@@ -21,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The problem to report to the leader, if the node holds back.
 pub(in crate::control) fn problem(shared: &Shared) -> Option<String> {
-    let doubted = lock(&shared.outage.doubted);
+    let doubted = shared.outage.doubted.lock();
     let names = Vec::from_iter(doubted.iter().map(NodeId::as_str)).join(", ");
     (!doubted.is_empty()).then(|| {
         let (ring, node) = (&shared.config.ring, &shared.config.node_id);
@@ -35,7 +31,7 @@ pub(in crate::control) fn problem(shared: &Shared) -> Option<String> {
 
 /// Takes an operator's word that the peers are stopped. Returns whether the node was waiting for any.
 pub(in crate::control) fn confirm(shared: &Shared, inbox: &Inbox) -> bool {
-    let doubted = lock(&shared.outage.doubted).clone();
+    let doubted = shared.outage.doubted.lock().clone();
     for peer in &doubted {
         info!(%peer, "an operator confirmed that a peer that this node vouched for is stopped");
         inbox.settle(peer);
@@ -49,7 +45,7 @@ pub(super) async fn resolve(shared: &Shared, inbox: &Inbox) {
     take_confirmation(shared).await;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let doubted = lock(&shared.outage.doubted).clone();
+        let doubted = shared.outage.doubted.lock().clone();
         if doubted.is_empty() {
             has_warned = false;
             continue;

@@ -4,11 +4,10 @@
 //! shares the nodes' processors, such as the servers. No fixed rate suits every machine, so a sender also
 //! slows down while these requests take long.
 
-use std::{sync::Mutex, time::Duration};
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::types::sync::lock;
 
 /// The pause between rounds. The cutover must still send the writes of about this long.
 pub(super) const ROUND: Duration = Duration::from_millis(100);
@@ -63,13 +62,13 @@ impl Pace {
     }
 
     fn gap(&self) -> Duration {
-        *lock(&self.gap)
+        *self.gap.lock()
     }
 
     /// Adapts the gap to the latency of a request without records. It grows at once and shrinks slowly.
     pub(super) fn observe(&self, latency: Duration) {
         let wanted = (latency * LATENCY_FACTOR).clamp(self.min_gap, self.min_gap * MAX_SLOWDOWN);
-        let mut gap = lock(&self.gap);
+        let mut gap = self.gap.lock();
         *gap = wanted.max(*gap * 3 / 4);
     }
 

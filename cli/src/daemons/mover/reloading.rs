@@ -1,15 +1,10 @@
 //! A PostgreSQL mover that follows changes to its tables file.
 
-use std::{
-    collections::VecDeque,
-    num::NonZeroU64,
-    path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, num::NonZeroU64, path::PathBuf, sync::Arc, time::Duration};
 
 use annulus_mover::{Audit, AuditReport, Finding, Output, Perform, StoreSize, Task, TaskError};
 use annulus_postgres::{Error, PostgresMover, TablesFile};
+use parking_lot::Mutex;
 
 /// Each task and audit uses the file as it is then. A running task keeps the one that it began with.
 pub(super) struct Reloading {
@@ -54,12 +49,8 @@ impl Reloading {
         })
     }
 
-    fn loaded(&self) -> MutexGuard<'_, Loaded> {
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn current(&self) -> Arc<PostgresMover> {
-        let mut loaded = self.loaded();
+        let mut loaded = self.loaded.lock();
         let path = &self.settings.path;
         // A pipe can be read only once.
         let is_stream = path.metadata().is_ok_and(|metadata| !metadata.is_file());
@@ -95,7 +86,11 @@ impl Perform for Reloading {
     }
 
     fn progress(&self, task: &Task) -> Option<String> {
-        self.loaded().movers.iter().find_map(|it| it.progress(task))
+        self.loaded
+            .lock()
+            .movers
+            .iter()
+            .find_map(|it| it.progress(task))
     }
 
     fn size_interval(&self) -> Option<Duration> {
@@ -112,7 +107,7 @@ impl Perform for Reloading {
 
     async fn audit_report(&self, audit: &Audit) -> AuditReport {
         let mut report = self.current().audit_report(audit).await;
-        report.notices.extend(self.loaded().problem.clone());
+        report.notices.extend(self.loaded.lock().problem.clone());
         report
     }
 }

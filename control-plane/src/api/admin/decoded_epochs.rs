@@ -4,12 +4,13 @@ use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
     ops::Range,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use annulus_proto::{snapshot, v1};
 use annulus_ring::{Handle, RingName, Slot, Snapshot};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::OnceCell;
 
@@ -54,7 +55,7 @@ impl DecodedEpochs {
     }
 
     fn entry(&self, bytes: &v1::SnapshotBytes) -> Shared {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         let found = entries
             .iter()
             .position(|entry| entry.checksum == bytes.checksum);

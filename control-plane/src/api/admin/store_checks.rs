@@ -60,8 +60,8 @@ async fn ask(
         .filter_map(|node| {
             let result = context
                 .streams
-                .with_tasks(ring, node, |tasks| Some(tasks?.add(task)));
-            Some((node.clone(), result??))
+                .with_tasks(ring, node, |tasks| tasks.add(task));
+            Some((node.clone(), result?))
         })
         .collect();
     let deadline = Instant::now() + TIMEOUT.min(call.work_timeout() * 3 / 4);

@@ -3,7 +3,9 @@
 //! Writes that await their sync are lost when the server is dropped, as in a real crash.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::MemoryStorage;
 use super::store::{Change, Store};
@@ -33,7 +35,7 @@ impl InPlace {
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     pub(super) fn send(self: &Arc<Self>, changes: Vec<Change>, done: Done) {

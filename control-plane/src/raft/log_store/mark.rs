@@ -19,12 +19,13 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
+
 use super::contents::Summary;
-use crate::raft::lock;
 
 const MAGIC: [u8; 8] = *b"annmark1";
 /// The distance between the two slots, so that each has its own sector even on disks with 4 KiB sectors.
@@ -129,7 +130,7 @@ impl Mark {
 
     /// Writes a higher counter without waiting for a sync. Fails if an earlier sync has failed.
     pub(super) fn write(&self, counter: u64, summary: &Summary) -> io::Result<()> {
-        let mut state = lock(&self.shared.state);
+        let mut state = self.shared.state.lock();
         state.check()?;
         write_slot(&self.shared.file, state.slot, counter, summary)?;
         if !state.is_dirty() {
@@ -147,7 +148,7 @@ impl Mark {
 
 impl Drop for Mark {
     fn drop(&mut self) {
-        lock(&self.shared.state).closing = true;
+        self.shared.state.lock().closing = true;
         self.shared.changed.notify_one();
         if let Some(background) = self.background.take() {
             // The thread logs its own errors.
@@ -173,12 +174,10 @@ impl Shared {
     fn sync_until_closed(&self, delay: Duration) -> io::Result<()> {
         loop {
             let is_idle = |state: &mut State| !state.is_dirty() && !state.closing;
-            let state = self.changed.wait_while(lock(&self.state), is_idle);
-            let state = state.unwrap_or_else(PoisonError::into_inner);
-            let (state, _) = self
-                .changed
-                .wait_timeout_while(state, delay, |state| !state.closing)
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut state = self.state.lock();
+            self.changed.wait_while(&mut state, is_idle);
+            self.changed
+                .wait_while_for(&mut state, |state| !state.closing, delay);
             let closing = state.closing;
             drop(state);
             self.sync(File::sync_data)?;
@@ -190,9 +189,9 @@ impl Shared {
 
     /// Runs `sync_file` if the file is dirty. Writes continue meanwhile.
     fn sync(&self, sync_file: impl FnOnce(&File) -> io::Result<()>) -> io::Result<()> {
-        let _syncing = lock(&self.syncing);
+        let _syncing = self.syncing.lock();
         let covered = {
-            let state = lock(&self.state);
+            let state = self.state.lock();
             state.check()?;
             if !state.is_dirty() {
                 return Ok(());
@@ -200,7 +199,7 @@ impl Shared {
             state.written
         };
         let result = sync_file(&self.file);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         match &result {
             Ok(()) => {
                 state.synced = covered;
@@ -346,7 +345,7 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(60);
         for counter in 1..=3 {
             mark.write(counter, &Summary::default()).unwrap();
-            while lock(&mark.shared.state).synced != counter {
+            while mark.shared.state.lock().synced != counter {
                 assert!(Instant::now() < deadline, "{counter} was not synced");
                 thread::sleep(Duration::from_millis(1));
             }
@@ -359,7 +358,7 @@ mod tests {
         mark.write(1, &Summary::default()).unwrap();
         let shared = Arc::clone(&mark.shared);
         drop(mark);
-        assert_eq!(lock(&shared.state).synced, 1);
+        assert_eq!(shared.state.lock().synced, 1);
     }
 
     #[test]

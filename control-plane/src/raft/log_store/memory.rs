@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_ring::ClusterId;
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::store::{Change, Loaded, Store, StoreError};
 use crate::raft::codec;
@@ -35,22 +36,18 @@ struct Held {
 }
 
 impl MemoryStorage {
-    fn held(&self) -> MutexGuard<'_, Held> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sets how long each sync takes; default 0. Writes that await a sync are lost if the server stops.
     pub fn set_sync(&self, takes: Duration) {
-        self.held().sync_takes = takes;
+        self.0.lock().sync_takes = takes;
     }
 
     pub(super) fn sync_takes(&self) -> Duration {
-        self.held().sync_takes
+        self.0.lock().sync_takes
     }
 
     /// Makes all later writes fail, or succeed again. Cancels [`Self::fail_next_sync`].
     pub fn set_failing(&self, fails: bool) {
-        let mut held = self.held();
+        let mut held = self.0.lock();
         held.fails = fails;
         held.fails_next_sync = false;
     }
@@ -58,33 +55,33 @@ impl MemoryStorage {
     /// Makes one sync fail although its write reached the disk, where a restarted server finds it.
     /// [`Self::set_failing`] simulates the other outcome, in which the write is lost.
     pub fn fail_next_sync(&self) {
-        self.held().fails_next_sync = true;
+        self.0.lock().fails_next_sync = true;
     }
 
     /// Whether any entry has been purged.
     #[must_use]
     pub fn has_purged(&self) -> bool {
-        self.held().purged.is_some()
+        self.0.lock().purged.is_some()
     }
 
     /// How often the log snapshot has been read.
     #[must_use]
     pub fn snapshot_reads(&self) -> usize {
-        self.held().snapshot_reads
+        self.0.lock().snapshot_reads
     }
 
     pub(in crate::raft) fn snapshot(&self) -> Option<Bytes> {
-        let mut held = self.held();
+        let mut held = self.0.lock();
         held.snapshot_reads += 1;
         held.snapshot.clone()
     }
 
     pub(in crate::raft) fn keep_snapshot(&self, bytes: Bytes) {
-        self.held().snapshot = Some(bytes);
+        self.0.lock().snapshot = Some(bytes);
     }
 
     pub(in crate::raft) fn load(&self) -> Result<Loaded, StoreError> {
-        let held = self.held();
+        let held = self.0.lock();
         let decoded = held.entries.iter().map(|(index, (log_id, payload))| {
             let size = payload.len();
             let payload = codec::decode_payload(payload).map_err(|error| StoreError {
@@ -115,7 +112,7 @@ fn injected_failure() -> StoreError {
 
 impl Store for MemoryStorage {
     fn write(&mut self, changes: &[Change]) -> Result<(), StoreError> {
-        let mut held = self.held();
+        let mut held = self.0.lock();
         if held.fails {
             return Err(injected_failure());
         }
@@ -145,7 +142,7 @@ impl Store for MemoryStorage {
     }
 
     fn sync(&mut self) -> Result<(), StoreError> {
-        if std::mem::take(&mut self.held().fails_next_sync) {
+        if std::mem::take(&mut self.0.lock().fails_next_sync) {
             return Err(injected_failure());
         }
         Ok(())

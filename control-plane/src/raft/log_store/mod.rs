@@ -29,7 +29,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use annulus_membership::Command;
 use annulus_proto::convert;
@@ -37,6 +37,7 @@ use annulus_ring::{ClusterId, FeatureLevel};
 use bytes::Bytes;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
+use parking_lot::{Mutex, MutexGuard};
 
 pub(super) use identity::{Identity, write_durably};
 pub use memory::MemoryStorage;
@@ -72,7 +73,7 @@ struct Lineage {
 
 impl ClusterIdentity {
     fn lock(&self) -> MutexGuard<'_, Lineage> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn get(&self) -> Option<ClusterId> {
@@ -157,7 +158,7 @@ impl LogStore {
     /// Whether this store has never held a vote or an entry. The server is then either new or has lost
     /// its directory. Only a new server has a cluster ID stored.
     pub(super) fn is_pristine(&self) -> bool {
-        let cache = self.cache();
+        let cache = self.cache.lock();
         cache.vote.is_none() && cache.entries.is_empty() && cache.purged.is_none()
     }
 
@@ -166,40 +167,36 @@ impl LogStore {
         &self,
         is_wanted: impl Fn(&annulus_membership::Command) -> bool,
     ) -> bool {
-        self.cache().entries.values().any(|(entry, _)| {
+        self.cache.lock().entries.values().any(|(entry, _)| {
             matches!(&entry.payload, Payload::Normal(logged) if is_wanted(&logged.entry().command))
         })
     }
 
     /// The ID of the last entry, even if it was purged.
     pub(super) fn last_log_id(&self) -> Option<LogId> {
-        let cache = self.cache();
+        let cache = self.cache.lock();
         let last = cache.entries.values().next_back();
         last.map(|(entry, _)| entry.log_id).or(cache.purged)
     }
 
     /// The encoded size of all entries.
     pub(super) fn bytes(&self) -> usize {
-        self.cache().bytes
+        self.cache.lock().bytes
     }
 
     /// The encoded size of the entries that follow `after`, up to and including `last`.
     pub(super) fn bytes_between(&self, after: Option<LogId>, last: Option<LogId>) -> usize {
-        total_bytes(self.cache().between(after, last))
+        total_bytes(self.cache.lock().between(after, last))
     }
 
     /// The index up to which the log must be purged to leave at most `bytes`, if it is larger.
     pub(super) fn purge_point(&self, bytes: usize) -> Option<u64> {
         let mut kept = 0;
-        let cache = self.cache();
+        let cache = self.cache.lock();
         cache.entries.iter().rev().find_map(|(index, (_, size))| {
             kept += size;
             (kept > bytes).then_some(*index)
         })
-    }
-
-    fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Durably stores the cluster's ID and restore number (see [`ClusterIdentity::history`]) beside the
@@ -234,7 +231,7 @@ impl LogStore {
     /// The first, last and last purged index of the log, for tests and status.
     #[must_use]
     pub fn range(&self) -> (Option<u64>, Option<u64>, Option<u64>) {
-        let cache = self.cache();
+        let cache = self.cache.lock();
         (
             cache.entries.keys().next().copied(),
             cache.entries.keys().next_back().copied(),
@@ -259,7 +256,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         if is_empty(&range) {
             return Ok(Vec::new());
         }
-        let cache = self.cache();
+        let cache = self.cache.lock();
         let entries = cache.entries.range(range);
         Ok(entries.map(|(_, (entry, _))| entry.clone()).collect())
     }
@@ -272,7 +269,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         if start >= end {
             return Ok(Vec::new());
         }
-        let cache = self.cache();
+        let cache = self.cache.lock();
         let mut bytes = 0;
         let fitting = cache
             .entries
@@ -286,7 +283,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.cache().vote)
+        Ok(self.cache.lock().vote)
     }
 }
 
@@ -309,7 +306,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let last_purged_log_id = self.cache().purged;
+        let last_purged_log_id = self.cache.lock().purged;
         Ok(LogState {
             last_purged_log_id,
             last_log_id: self.last_log_id(),
@@ -322,7 +319,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.writer.durable(vec![Change::Vote(*vote)]).await?;
-        self.cache().vote = Some(*vote);
+        self.cache.lock().vote = Some(*vote);
         Ok(())
     }
 
@@ -332,7 +329,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// A change of access is the exception: a server that restarts without a quorum must still enforce it.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let needs_sync = {
-            let mut cache = self.cache();
+            let mut cache = self.cache.lock();
             let previous = std::mem::replace(&mut cache.committed, committed);
             let mut entries = cache.between(previous, committed);
             entries.any(|(entry, _)| changes_access(entry))
@@ -346,7 +343,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(self.cache().committed)
+        Ok(self.cache.lock().committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
@@ -356,7 +353,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let mut changes = Vec::new();
         {
-            let mut cache = self.cache();
+            let mut cache = self.cache.lock();
             for mut entry in entries {
                 let payload = codec::encode_payload(&entry.payload)?;
                 let log_id = entry.log_id;
@@ -374,7 +371,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        let committed = self.cache().committed;
+        let committed = self.cache.lock().committed;
         if committed > last {
             // Some server lost entries that it had acknowledged. Truncating would fork the committed
             // history.
@@ -387,7 +384,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         let from = last.map_or(0, |id| id.index + 1);
         {
-            let mut cache = self.cache();
+            let mut cache = self.cache.lock();
             let removed = cache.entries.split_off(&from);
             cache.bytes -= total_bytes(removed.values());
         }
@@ -398,7 +395,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// are queued after the purge, so the log never has a gap.
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         {
-            let mut cache = self.cache();
+            let mut cache = self.cache.lock();
             cache.entries = cache.entries.split_off(&(upto.index + 1));
             cache.bytes = total_bytes(cache.entries.values());
             cache.purged = cache.purged.max(Some(upto));

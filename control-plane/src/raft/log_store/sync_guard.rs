@@ -11,9 +11,9 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
-use crate::raft::lock;
+use parking_lot::Mutex;
 
 /// A file's device and inode.
 type FileId = (u64, u64);
@@ -36,7 +36,8 @@ fn id_of(file: &File) -> io::Result<FileId> {
 /// Syncs the data of `file`, through its guard if it has one.
 pub(super) fn sync(file: &File) -> io::Result<()> {
     let id = id_of(file)?;
-    let guard = lock(&GUARDS)
+    let guard = GUARDS
+        .lock()
         .iter()
         .rfind(|(guarded, _)| *guarded == id)
         .and_then(|(_, guard)| guard.upgrade());
@@ -55,7 +56,7 @@ impl SyncGuard {
             begun: AtomicU64::new(0),
             failure: Mutex::new(None),
         });
-        let mut guards = lock(&GUARDS);
+        let mut guards = GUARDS.lock();
         guards.retain(|(_, guard)| guard.strong_count() > 0);
         guards.push((id, Arc::downgrade(&guard)));
         Ok(guard)
@@ -64,7 +65,7 @@ impl SyncGuard {
     /// Runs `sync_file`, unless a sync has failed, or one that began after this call has finished.
     fn sync(&self, sync_file: impl FnOnce(&File) -> io::Result<()>) -> io::Result<()> {
         let begun = self.begun.load(Ordering::SeqCst);
-        let mut failure = lock(&self.failure);
+        let mut failure = self.failure.lock();
         if failure.is_none() && self.begun.load(Ordering::SeqCst) == begun {
             self.begun.fetch_add(1, Ordering::SeqCst);
             let error = sync_file(&self.file).err();

@@ -1,9 +1,11 @@
 //! Reports a slow write while it is still blocked, because a stalled one may never return.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 const SLOW: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(250);
@@ -19,7 +21,7 @@ impl Watchdog {
         let shared = Arc::downgrade(&watchdog.0);
         let poll = move || {
             while let Some(started) = shared.upgrade() {
-                let started = *started.lock().unwrap_or_else(PoisonError::into_inner);
+                let started = *started.lock();
                 let waited = started.map_or(Duration::ZERO, |at| at.elapsed());
                 if waited >= SLOW {
                     report(waited);
@@ -36,7 +38,7 @@ impl Watchdog {
     }
 
     pub(super) fn watch<T>(&self, write: impl FnOnce() -> T) -> T {
-        let set = |started| *self.0.lock().unwrap_or_else(PoisonError::into_inner) = started;
+        let set = |started| *self.0.lock() = started;
         set(Some(Instant::now()));
         let result = write();
         set(None);

@@ -7,8 +7,8 @@ mod start;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use annulus_membership::{Outcome, Request};
@@ -18,6 +18,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::rt::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics, ServerState};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -34,7 +35,7 @@ use super::thread::Runtimes;
 use super::types::{Raft, TypeConfig, Vote};
 use super::{
     Applied, InitError, Leader, ProposeError, ReadError, Shared, Standing, StartError, Timing,
-    lock, propose, wire,
+    propose, wire,
 };
 
 /// A leader transfers its leadership only to a server that responded within this time.
@@ -164,7 +165,7 @@ impl Node {
     /// that recently sent it a Raft call.
     pub(super) fn claimed_by(&self) -> Option<ClusterId> {
         let identity = self.log().cluster();
-        let lost = *lock(&self.inner.lost);
+        let lost = *self.inner.lost.lock();
         let recent = lost.filter(|(_, at)| at.elapsed() < self.timing().leader_wait());
         identity
             .history()
@@ -186,7 +187,7 @@ impl Node {
 
     /// Records that `cluster` treats this empty server as a member, and logs an error the first time.
     pub(super) fn lost_directory(&self, cluster: ClusterId) {
-        let mut lost = lock(&self.inner.lost);
+        let mut lost = self.inner.lost.lock();
         if lost.replace((cluster, Instant::now())).is_none() {
             tracing::error!(
                 server = self.inner.server_id,
@@ -427,7 +428,7 @@ impl Node {
     }
 
     pub(super) fn contact(&self) -> MutexGuard<'_, Contact> {
-        lock(&self.inner.contact)
+        self.inner.contact.lock()
     }
 
     /// Ends the server.
@@ -469,7 +470,7 @@ impl Inner {
                 .as_ref()
                 .map(|acked| acked.elapsed());
         }
-        lock(&self.contact).silence()
+        self.contact.lock().silence()
     }
 
     fn current_standing(&self) -> Standing {

@@ -1,9 +1,10 @@
 //! Opens a server's storage and starts Raft on it.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, atomic::AtomicBool};
+use std::sync::{Arc, atomic::AtomicBool};
 
 use openraft::{RaftMetrics, rt::WatchReceiver as _};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

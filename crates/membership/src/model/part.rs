@@ -1,11 +1,8 @@
 //! A part of the state that copies of the state share until one of them changes it.
 
-use std::{
-    fmt,
-    ops::Deref,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{fmt, ops::Deref, sync::Arc};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::model::HashCache;
@@ -51,7 +48,7 @@ impl<T> Part<T> {
 
     /// The hash of the value, which every state that shares it can then reuse.
     pub(crate) fn hash(&self, cache: HashCache, compute: impl FnOnce(&T) -> u128) -> u128 {
-        let mut cached = self.0.hash.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.0.hash.lock();
         if cache == HashCache::Refresh {
             *cached = None;
         }

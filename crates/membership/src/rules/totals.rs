@@ -2,12 +2,13 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
 };
 
 use annulus_ring::{
     Availability, Checksum, Epoch, Generation, Handle, NodeId, Replication, Slot, place::Shortfall,
 };
+use parking_lot::Mutex;
 
 use crate::model::{RingState, Spans};
 
@@ -147,7 +148,7 @@ impl SlotTotals {
     #[must_use]
     pub fn owned(&self, ring: &RingState, owner: Handle) -> Arc<OwnedSlots> {
         let without_quorum = self.without_quorum(ring);
-        let mut owned = lock(&self.owned);
+        let mut owned = self.owned.lock();
         Arc::clone(owned.entry(owner).or_insert_with(|| {
             let spans = Spans::of(ring.owned_by(owner));
             let with_quorum = spans.slots().filter(|slot| !without_quorum.contains(*slot));
@@ -159,7 +160,7 @@ impl SlotTotals {
     /// The slots that a member owns at the running transition's step.
     pub(crate) fn served(&self, ring: &RingState, owner: Handle) -> Spans {
         let owns = |slot: &Slot| ring.sets(*slot).owner() == Some(owner);
-        let mut served = lock(&self.served);
+        let mut served = self.served.lock();
         let spans = served.entry(owner);
         spans
             .or_insert_with(|| Spans::of(ring.slots.slots().filter(owns)))
@@ -172,7 +173,7 @@ impl SlotTotals {
         ring: &RingState,
         slot_bytes: &Arc<Vec<u64>>,
     ) -> BTreeMap<NodeId, u64> {
-        let mut stored = lock(&self.stored);
+        let mut stored = self.stored.lock();
         stored.take_if(|known| !Arc::ptr_eq(&known.slot_bytes, slot_bytes));
         let stored = stored.get_or_insert_with(|| StoredBytes {
             slot_bytes: Arc::clone(slot_bytes),
@@ -180,10 +181,6 @@ impl SlotTotals {
         });
         stored.by_node.clone()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn has_down_member(ring: &RingState) -> bool {

@@ -1,6 +1,7 @@
-use std::{sync::Mutex, time::Duration};
+use std::time::Duration;
 
 use annulus_test_support::external::{self as memory, Failure, Record, Run, SlotState, Store};
+use parking_lot::Mutex;
 
 use super::*;
 use crate::{Member, Origin, Output, Perform, SurveyEntry, Task, TaskError, TaskKind, Token};
@@ -40,7 +41,7 @@ impl InProcess {
     }
 
     fn step(&self, kind: TaskKind, run: &mut Run) -> Option<std::result::Result<(), Failure>> {
-        let mut store = self.store.lock().unwrap();
+        let mut store = self.store.lock();
         let result = run.step(&mut store);
         for node in store.nodes.values_mut() {
             (self.flaw)(kind, node);
@@ -90,7 +91,7 @@ fn entry((slot, record): (u32, &Record)) -> SurveyEntry {
 impl Perform for InProcess {
     async fn perform(&self, task: &Task) -> std::result::Result<Output, TaskError> {
         let mut task = task.clone();
-        for node in self.store.lock().unwrap().nodes.values_mut() {
+        for node in self.store.lock().nodes.values_mut() {
             (self.bug)(&mut task, node);
         }
         if task.ring != "mover-check" || task.cluster != "c".repeat(32) {
@@ -130,7 +131,7 @@ impl Perform for InProcess {
         }
         let mut output = Output::default();
         if let (TaskKind::Survey, Some(target)) = (task.kind, &task.target) {
-            let store = self.store.lock().unwrap();
+            let store = self.store.lock();
             output.entries = (0..)
                 .zip(&store.nodes[&target.address].slots)
                 .map(entry)
@@ -146,7 +147,7 @@ impl Probe for InProcess {
         member: &Member,
         requests: &[Request],
     ) -> std::result::Result<Replies, TaskError> {
-        let (mut store, name) = (self.store.lock().unwrap(), &member.node);
+        let (mut store, name) = (self.store.lock(), &member.node);
         let answer = |request: &Request| {
             let result = match request {
                 Request::Get { slot, key } => store.read(name, *slot, &key.to_string()),
@@ -233,8 +234,8 @@ async fn a_member_that_is_in_use_is_refused_and_left_unchanged() {
     ];
     for put_to_use in uses {
         let mover = InProcess::new(|_, _| {});
-        put_to_use(mover.store.lock().unwrap().record(NAMES[1], 0));
-        let member = || mover.store.lock().unwrap().node(NAMES[1]).clone();
+        put_to_use(mover.store.lock().record(NAMES[1], 0));
+        let member = || mover.store.lock().node(NAMES[1]).clone();
         let before = member();
         for has_probe in [true, false, false] {
             let result = mover.check(has_probe, &Case::ALL).await;

@@ -5,11 +5,7 @@ mod audit;
 mod sizes;
 mod stop;
 
-use std::{
-    pin::pin,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{pin::pin, time::Duration};
 
 use annulus_client::{AdminClient, AdminError};
 use annulus_proto::{
@@ -18,6 +14,7 @@ use annulus_proto::{
 };
 use annulus_ring::RingName;
 use futures::{TryStreamExt as _, stream};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -200,7 +197,7 @@ impl<P: Perform> Mover<P> {
     ) -> Result<Option<v1::MoveTask>, AdminError> {
         let (cluster, token) = self.newest().clone().unzip();
         request.newest_token = token.map(Into::into);
-        request.known_servers.clone_from(&self.servers());
+        request.known_servers.clone_from(&self.servers.lock());
         let claimed = self
             .client_of(&cluster.unwrap_or_default())
             .claim_task(request)
@@ -209,12 +206,8 @@ impl<P: Perform> Mover<P> {
             *self.newest() = None;
         }
         let claimed = claimed?;
-        *self.servers() = claimed.servers;
+        *self.servers.lock() = claimed.servers;
         Ok(claimed.task)
-    }
-
-    fn servers(&self) -> MutexGuard<'_, Vec<String>> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A client that calls only `cluster`, if that is an ID, because a token means nothing in another.
@@ -226,7 +219,7 @@ impl<P: Perform> Mover<P> {
     }
 
     fn newest(&self) -> MutexGuard<'_, Option<(String, Token)>> {
-        self.newest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.newest.lock()
     }
 
     fn remember(&self, cluster: &str, token: Token) {

@@ -8,7 +8,7 @@ use std::{
     convert::Infallible,
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc, Mutex, OnceLock,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     task::{Context, Poll},
@@ -16,13 +16,13 @@ use std::{
 };
 
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 use tokio::{sync::OwnedSemaphorePermit, task::spawn_blocking, time::timeout};
 
 use super::Shared;
 use crate::{
     Role,
     handshake::{Failure, Peer},
-    lock,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -95,7 +95,7 @@ impl Table {
 
 impl Connections {
     pub fn open(&self, remote: SocketAddr) -> Arc<Session> {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         table.last_id += 1;
         let session = Arc::new(Session {
             id: table.last_id,
@@ -117,7 +117,7 @@ impl Connections {
     /// Closes an old unauthenticated connection if there are more than `limit`. Refusing the newest instead
     /// would let idle sockets lock every caller out.
     pub fn evict(&self, limit: u32) -> Option<SocketAddr> {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         if table.pending_count <= limit {
             return None;
         }
@@ -133,7 +133,7 @@ impl Connections {
     /// Moves a connection from pending to established at its first authenticated call. The error describes
     /// the exceeded connection limit.
     pub fn establish(&self, session: &Session, gate: &Shared) -> Result<(), String> {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         if table.established.contains_key(&session.id) {
             return Ok(());
         }
@@ -160,7 +160,7 @@ impl Connections {
     }
 
     pub fn close(&self, session: &Session) {
-        lock(&self.0).close(session);
+        self.0.lock().close(session);
     }
 
     pub fn plaintext(&self) -> usize {
@@ -171,7 +171,8 @@ impl Connections {
     }
 
     fn established(&self) -> Vec<Arc<Session>> {
-        lock(&self.0)
+        self.0
+            .lock()
             .established
             .values()
             .map(|(session, _)| session.clone())
@@ -179,7 +180,7 @@ impl Connections {
     }
 
     fn close_overdue(&self, limit: Duration) -> Vec<Arc<Session>> {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let pending = table.pending.values().flat_map(BTreeMap::values);
         let overdue: Vec<_> = pending
             .filter(|session| session.opened.elapsed() > limit)

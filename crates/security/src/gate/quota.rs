@@ -2,13 +2,14 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::{Identity, Limits, Role, lock};
+use crate::{Identity, Limits, Role};
 
 /// How many requests of the maximum size one identity may upload at once.
 const CONCURRENT_UPLOADS: u32 = 4;
@@ -29,7 +30,7 @@ impl TokenBucket {
     }
 
     pub fn take(&self, now: Instant) -> bool {
-        let mut full_at = lock(&self.full_at);
+        let mut full_at = self.full_at.lock();
         let next = now.max(*full_at) + self.interval;
         let allowed = next - now <= self.interval * self.burst;
         if allowed {
@@ -111,7 +112,7 @@ impl Quotas {
         let principal = identity
             .filter(|identity| identity.role() != Role::Server)?
             .principal();
-        let mut quotas = lock(&self.by_principal);
+        let mut quotas = self.by_principal.lock();
         if let Some(quota) = quotas.get(principal) {
             return Some(quota.clone());
         }
@@ -130,11 +131,11 @@ impl Quotas {
     /// Drops the quotas of idle identities. An entry stays until its rate limiter has refilled, so that
     /// reconnecting does not reset the rate.
     pub fn forget_idle(&self) {
-        lock(&self.by_principal).retain(|_, quota| {
+        self.by_principal.lock().retain(|_, quota| {
             Arc::strong_count(quota) > 1
                 || quota.connections.in_use()
                 || quota.streams.in_use()
-                || *lock(&quota.mutations.full_at) > Instant::now()
+                || *quota.mutations.full_at.lock() > Instant::now()
         });
     }
 }
@@ -161,9 +162,9 @@ mod tests {
         let identity = "viewer/v".parse().unwrap();
         let stream = quotas.of(Some(&identity)).unwrap().stream();
         quotas.forget_idle();
-        assert_eq!(lock(&quotas.by_principal).len(), 1);
+        assert_eq!(quotas.by_principal.lock().len(), 1);
         drop(stream);
         quotas.forget_idle();
-        assert!(lock(&quotas.by_principal).is_empty());
+        assert!(quotas.by_principal.lock().is_empty());
     }
 }

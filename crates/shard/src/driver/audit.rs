@@ -15,7 +15,6 @@ use tokio::time::timeout;
 use super::{CONCURRENT_NODES, ShardMover, expect_one_replica};
 use crate::{
     error::{StepResult, fail},
-    locks::lock,
     wire::{Record, Records, State},
 };
 
@@ -62,7 +61,7 @@ pub(super) async fn run(
     let tokens = nodes
         .iter()
         .map(|(member, records)| (highest_token(records), *member));
-    if let Some(finding) = lock(&mover.tokens).check(map, tokens) {
+    if let Some(finding) = mover.tokens.lock().check(map, tokens) {
         findings.push(finding);
         return findings;
     }

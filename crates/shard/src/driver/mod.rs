@@ -4,15 +4,16 @@ mod audit;
 mod probe;
 mod remote;
 
-use std::{sync::Mutex, time::Duration};
+use std::time::Duration;
 
 use annulus_client::{Channels, Dial};
 use annulus_mover::judge::TokenHistory;
 use annulus_mover::{
     Audit, AuditReport, Finding, Member, Origin, Output, Perform, StoreSize, SurveyEntry, Task,
-    TaskError, TaskKind, Token,
+    TaskError, TaskKind,
 };
 use futures::{StreamExt as _, stream};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tracing::warn;
 

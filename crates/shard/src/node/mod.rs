@@ -15,7 +15,7 @@ mod tracking;
 use std::{
     collections::{HashMap, HashSet},
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -28,6 +28,7 @@ use annulus_daemon::capacity::Capacity;
 use annulus_mover::TaskError;
 use annulus_ring::Slot;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, watch},
     time::timeout,
@@ -43,7 +44,7 @@ pub(crate) use self::{
 use crate::{
     Config, Storage,
     error::{StepResult, save_failed, storage_failed},
-    locks::{Locks, lock},
+    locks::Locks,
     metrics::Metrics,
     records::Records,
     transfer::{FencedRows, Progress, Throttle},
@@ -128,7 +129,7 @@ impl Node {
     }
 
     pub(crate) fn live(&self) -> MutexGuard<'_, Live> {
-        lock(&self.live)
+        self.live.lock()
     }
 
     pub(crate) fn records(&self) -> Arc<Records> {

@@ -1,14 +1,15 @@
 //! Limits the bytes per second that moves copy and verify on one node, and holds that work back during a pause.
 
-use std::{num::NonZeroU64, sync::Mutex, time::Duration};
+use std::{num::NonZeroU64, time::Duration};
 
 use annulus_util::Pacer;
+use parking_lot::Mutex;
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until, timeout_at},
 };
 
-use crate::{locks::lock, storage::BATCH_BYTES};
+use crate::storage::BATCH_BYTES;
 
 /// How long each step of a pause holds other moves back, in case its next step never comes.
 const PAUSE_PRIORITY: Duration = Duration::from_millis(250);
@@ -64,7 +65,7 @@ impl Throttle {
         let Some(rate) = self.bytes_per_second else {
             return;
         };
-        let until = lock(&self.pacer).book(bytes, rate, began).end;
+        let until = self.pacer.lock().book(bytes, rate, began).end;
         if until > Instant::now() {
             sleep_until(until).await;
         }

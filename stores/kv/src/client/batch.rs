@@ -1,6 +1,6 @@
 //! Batched writes, grouped into requests by owner.
 
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use annulus_client::{Deadline, Stamp, Target};
 use annulus_ring::{
@@ -9,6 +9,7 @@ use annulus_ring::{
 };
 use annulus_util::Backoff;
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::{
     limits::{self, MAX_BATCH_BYTES, MAX_BATCH_ITEMS},
-    lock, pb,
+    pb,
     refused::{Cause, Refused, refused_at_gate},
 };
 
@@ -45,11 +46,11 @@ pub(crate) struct Progress(Mutex<Option<Instant>>);
 
 impl Progress {
     fn record(&self) {
-        *lock(&self.0) = Some(Instant::now());
+        *self.0.lock() = Some(Instant::now());
     }
 
     fn idle_since(&self, started: Instant) -> Instant {
-        let last = *lock(&self.0);
+        let last = *self.0.lock();
         last.map_or(started, |last| last.max(started))
     }
 }

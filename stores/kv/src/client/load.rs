@@ -51,7 +51,6 @@ use crate::{
     backup::{BackupError, Options},
     client::{BatchItem, Error, Found, KvClient, Piece, Progress, Scan, WriteOptions},
     limits::{LimitError, MAX_VALUE_BYTES, check_key},
-    lock,
 };
 
 /// How many violations are described in the report. All of them are counted.
@@ -358,14 +357,14 @@ impl Load {
         read: &AtomicUsize,
     ) -> Result<Option<Bytes>, Error> {
         let count = self.keys_to_write(will_run);
-        let last_success = &std::sync::Mutex::new(Instant::now());
+        let last_success = &parking_lot::Mutex::new(Instant::now());
         let indexes = (0..self.config.keys.len()).filter(|at| self.popularity.rank(*at) < count);
         let reads = indexes.map(|index| async move {
             let key = &self.config.keys[index];
             loop {
                 let error = match self.client.get(key).await {
                     Ok(found) => {
-                        *lock(last_success) = Instant::now();
+                        *last_success.lock() = Instant::now();
                         read.fetch_add(1, Relaxed);
                         let real = found.value.filter(|value| !Values::is_synthetic(value));
                         return Ok(real.map(|_| key.clone()));
@@ -373,7 +372,7 @@ impl Load {
                     Err(error) => error,
                 };
                 let is_transient = error.is_retryable() || error.is_unknown();
-                if !is_transient || lock(last_success).elapsed() >= idle_timeout {
+                if !is_transient || last_success.lock().elapsed() >= idle_timeout {
                     return Err(error);
                 }
                 sleep(READ_RETRY_DELAY).await;
@@ -635,7 +634,7 @@ impl Load {
                 ..counts
             },
             unread,
-            violations: lock(&self.counters.violations).clone(),
+            violations: self.counters.violations.lock().clone(),
         }
     }
 }

@@ -7,7 +7,7 @@ mod tags;
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
@@ -16,6 +16,7 @@ use annulus_ring::{Epoch, Lookup, Member, NodeId, Slot};
 use annulus_util::Backoff;
 use bytes::Bytes;
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -27,7 +28,6 @@ use super::{KvClient, stamp_and_timeout};
 use crate::{
     backup::{BackupError, Options},
     limits::{MAX_EXPORT_SLOTS, MAX_MESSAGE_BYTES},
-    lock,
     pb::{self, export_client::ExportClient, page_result},
     refused::{Cause, RENUMBERED, Refused, refused_at_gate},
     wire,
@@ -209,7 +209,7 @@ impl Shared {
     }
 
     fn next_group(&self) -> Option<Vec<Slot>> {
-        lock(&self.groups).pop_front()
+        self.groups.lock().pop_front()
     }
 
     async fn read_group(&self, group: Vec<Slot>) -> Result<(), BackupError> {

@@ -5,13 +5,12 @@
 //! unreadable until it is acknowledged, so full replicas still store those few. They also get deletes while
 //! they have room for those, which is how they regain space.
 
-use std::{collections::BTreeMap, sync::RwLock};
+use std::collections::BTreeMap;
 
 use annulus_agent::guard::{Admission, NodeView};
 use annulus_ring::{Handle, NodeId};
 use bytes::Bytes;
-
-use crate::{read_lock, write_lock};
+use parking_lot::RwLock;
 
 /// The kinds of write that differ on a full disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,15 +43,15 @@ impl FullPeers {
     }
 
     pub fn takes(&self, peer: &NodeId, kind: Kind) -> bool {
-        takes(&read_lock(&self.0), peer, kind)
+        takes(&self.0.read(), peer, kind)
     }
 
     /// `takes_deletes` is `None` for a peer that is not full.
     pub fn set(&self, peer: &NodeId, takes_deletes: Option<bool>) {
-        if read_lock(&self.0).get(peer).copied() == takes_deletes {
+        if self.0.read().get(peer).copied() == takes_deletes {
             return;
         }
-        let mut peers = write_lock(&self.0);
+        let mut peers = self.0.write();
         match takes_deletes {
             Some(takes_deletes) => peers.insert(peer.clone(), takes_deletes),
             None => peers.remove(peer),
@@ -67,7 +66,7 @@ impl FullPeers {
         kind: Kind,
         holders: &[Handle],
     ) -> bool {
-        let full = read_lock(&self.0);
+        let full = self.0.read();
         if full.is_empty() {
             return false;
         }

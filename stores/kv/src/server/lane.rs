@@ -2,13 +2,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    sync::{Arc, Mutex, MutexGuard, RwLock},
+    sync::Arc,
 };
 
 use annulus_agent::store::StoreError;
 use annulus_ring::{Epoch, Position, Slot};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
-use crate::{lock, read_lock, server::write::Write, write_lock};
+use crate::server::write::Write;
 
 /// Assigns positions to one slot's writes on its owner, and tracks them until they are acknowledged.
 pub(crate) struct Lane {
@@ -75,13 +76,9 @@ impl Lane {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-
     /// Whether the slot accepts writes in this ownership term.
     pub fn is_open(&self, term: Epoch) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.term == Some(term) && !state.has_failed_write
     }
 
@@ -89,7 +86,7 @@ impl Lane {
     /// writes wait for a quorum again. Returns the writes that were waiting before, which the caller
     /// must fail.
     pub fn open(&self, term: Epoch, last: Position, unconfirmed: &[Arc<Write>]) -> Vec<Arc<Write>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let last = last.max(Position::new(term, 0));
         let former = std::mem::replace(
             &mut *state,
@@ -115,7 +112,7 @@ impl Lane {
         count: usize,
         submit: impl FnOnce(&[Arc<Write>], Option<Position>) -> Result<(), StoreError>,
     ) -> Result<Vec<Arc<Write>>, NotAssigned> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.term != Some(term) || state.has_failed_write {
             return Err(NotAssigned::OtherTerm);
         }
@@ -133,12 +130,12 @@ impl Lane {
     /// Forgets the slot's unacknowledged writes and accepts no more, because the node is stopping or
     /// another process has replaced it.
     pub fn close(&self) {
-        *self.state() = State::default();
+        *self.state.lock() = State::default();
     }
 
     /// Removes a write that was acknowledged or has failed.
     pub fn settle(&self, write: &Arc<Write>, failed: bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let version = &write.record.version;
         // If the slot's state was reset meanwhile, another write may have this position.
         if !state
@@ -154,13 +151,13 @@ impl Lane {
 
     /// The position up to which every write is acknowledged. `None` after a failed write.
     pub fn acknowledged(&self) -> Option<Position> {
-        self.state().acknowledged()
+        self.state.lock().acknowledged()
     }
 
     /// Whether a record that was read from the store during `term` is acknowledged. A write is tracked
     /// as pending before it is readable, so one that is not pending was acknowledged.
     pub fn status_of(&self, term: Epoch, version: Position) -> RecordStatus {
-        let state = self.state();
+        let state = self.state.lock();
         if state.term != Some(term) || state.has_failed_write {
             return RecordStatus::Closed;
         }
@@ -172,7 +169,7 @@ impl Lane {
 
     /// All pending writes, in order.
     pub fn pending(&self) -> Vec<Arc<Write>> {
-        self.state().pending.values().cloned().collect()
+        self.state.lock().pending.values().cloned().collect()
     }
 }
 
@@ -187,12 +184,12 @@ pub(crate) struct Lanes {
 
 impl Lanes {
     pub fn failed(&self) -> MutexGuard<'_, BTreeSet<Slot>> {
-        lock(&self.failed)
+        self.failed.lock()
     }
 
     /// The state of each of these slots that has any.
     pub fn among(&self, slots: &[Slot]) -> Vec<Arc<Lane>> {
-        let by_slot = read_lock(&self.by_slot);
+        let by_slot = self.by_slot.read();
         slots
             .iter()
             .filter_map(|slot| by_slot.get(slot).cloned())
@@ -200,10 +197,10 @@ impl Lanes {
     }
 
     pub fn of(&self, slot: Slot) -> Arc<Lane> {
-        if let Some(lane) = read_lock(&self.by_slot).get(&slot) {
+        if let Some(lane) = self.by_slot.read().get(&slot) {
             return lane.clone();
         }
-        let mut by_slot = write_lock(&self.by_slot);
+        let mut by_slot = self.by_slot.write();
         by_slot
             .entry(slot)
             .or_insert_with(|| Arc::new(Lane::new(slot)))
@@ -212,7 +209,7 @@ impl Lanes {
 
     /// The state of every slot, sorted by slot so that iteration is deterministic.
     pub fn all(&self) -> Vec<Arc<Lane>> {
-        let by_slot = read_lock(&self.by_slot);
+        let by_slot = self.by_slot.read();
         let mut all: Vec<_> = by_slot.values().cloned().collect();
         all.sort_unstable_by_key(|lane| lane.slot);
         all

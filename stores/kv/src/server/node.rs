@@ -5,7 +5,7 @@ use std::{
     future::Future,
     panic::AssertUnwindSafe,
     sync::{
-        Arc, RwLock,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
@@ -16,16 +16,15 @@ use annulus_client::{Channels, Dial};
 use annulus_daemon::Health;
 use annulus_ring::{Endpoint, Epoch, NodeId, Slot};
 use futures::FutureExt;
+use parking_lot::RwLock;
 use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     metrics::Metrics,
-    read_lock,
     server::{backpressure, full_peers::FullPeers, lane::Lanes, peers::PeerQueues},
     store::Store,
     tags::{Notices, Transactions},
-    write_lock,
 };
 
 /// Settings of the data path.
@@ -139,10 +138,10 @@ impl Node {
 
     /// The outgoing queues for a peer. The first call starts the tasks that send them.
     pub fn peer_queues(self: &Arc<Self>, peer: &NodeId) -> Arc<PeerQueues> {
-        if let Some(queues) = read_lock(&self.peers).get(peer) {
+        if let Some(queues) = self.peers.read().get(peer) {
             return queues.clone();
         }
-        let mut peers = write_lock(&self.peers);
+        let mut peers = self.peers.write();
         if let Some(queues) = peers.get(peer) {
             return queues.clone();
         }
@@ -155,7 +154,7 @@ impl Node {
 
     /// Drops the queues, tasks and connections for nodes that are no longer members.
     pub fn forget_former_peers(&self) {
-        let mut peers = write_lock(&self.peers);
+        let mut peers = self.peers.write();
         // Read the view under the lock, so that it is no older than the one that any queue was created for.
         let view = self.guard.view();
         let Some(lookup) = &view.lookup else { return };
@@ -189,7 +188,7 @@ impl Node {
 
     /// Brings the gauges up to date.
     pub fn measure(&self) {
-        let peers = read_lock(&self.peers);
+        let peers = self.peers.read();
         let backlog: usize = peers.values().map(|queues| queues.backlog()).sum();
         let pending = self.pending.load(Ordering::Relaxed);
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
@@ -213,6 +212,6 @@ impl Node {
         for lane in self.lanes.all() {
             lane.close();
         }
-        write_lock(&self.peers).clear();
+        self.peers.write().clear();
     }
 }

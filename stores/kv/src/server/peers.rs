@@ -13,7 +13,7 @@
 use std::{
     collections::{HashSet, VecDeque},
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -23,6 +23,7 @@ use annulus_agent::guard::{NodeView, Peer};
 use annulus_client::{Addressee, explain};
 use annulus_ring::{Endpoint, Epoch, NodeId, Slot};
 use annulus_util::Backoff;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, oneshot},
     time::Instant,
@@ -30,7 +31,6 @@ use tokio::{
 use tonic::metadata::MetadataValue;
 
 use crate::{
-    lock,
     pb::{self, replica_client::ReplicaClient},
     refused::{Cause, Refused},
     server::{full_peers::Kind, node::Node, replica::POSITION_TAKEN, write::Write},
@@ -194,7 +194,7 @@ impl PeerQueues {
     }
 
     fn writes(&self) -> MutexGuard<'_, Queue> {
-        lock(&self.queue)
+        self.queue.lock()
     }
 
     /// The number of queued writes.
@@ -240,7 +240,7 @@ impl Node {
     ) -> oneshot::Receiver<Result<(), Refused>> {
         let (answer, answered) = oneshot::channel();
         let queues = self.peer_queues(peer);
-        lock(&queues.confirmations).push(ConfirmRequest {
+        queues.confirmations.lock().push(ConfirmRequest {
             slot,
             reign,
             epoch,
@@ -439,7 +439,7 @@ impl Node {
     pub(crate) async fn run_confirmations(self: Arc<Self>, queues: Arc<PeerQueues>) {
         loop {
             let confirmations = {
-                let mut confirmations = lock(&queues.confirmations);
+                let mut confirmations = queues.confirmations.lock();
                 // Skip reads that have timed out, or already have a quorum from other replicas.
                 confirmations.retain(|waiter| !waiter.answer.is_closed());
                 let count = confirmations.len().min(MESSAGE_CONFIRMATIONS);

@@ -11,7 +11,7 @@
 //! flight. So the node acknowledges an epoch that changes the slot only after the write has been
 //! *restamped* (admitted again under that epoch) or has failed.
 
-use std::sync::{Arc, Mutex, MutexGuard, atomic::Ordering};
+use std::sync::{Arc, atomic::Ordering};
 
 use annulus_agent::{
     guard::{Admission, Intent, NodeView, Place, Stamp},
@@ -19,10 +19,10 @@ use annulus_agent::{
 };
 use annulus_ring::{Epoch, Handle, Position, Step};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
-    lock,
     refused::{Cause, Refused},
     server::{
         full_peers::{FullPeers, Kind},
@@ -86,7 +86,7 @@ impl Write {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Whether this replica has stored the write durably.

@@ -6,7 +6,7 @@ use std::{
     io::{self, Read, Seek, SeekFrom},
     path::Path,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -17,6 +17,7 @@ use annulus_agent::{
 };
 use annulus_ring::{Position, Slot};
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::{MIN_MEMORY_BYTES, Store, StoreOptions};
 use crate::engine::{self, Change, Engine, EngineError, EngineKind, Snapshot};
@@ -232,7 +233,7 @@ mod tests {
             value: Some(Bytes::new()),
         };
         let (admission, released) = std::sync::mpsc::channel::<()>();
-        let hanging = faults.gate.lock().unwrap();
+        let hanging = faults.gate.lock();
         let write = store.merge_durably(Slot(0), Copy::Live, vec![record], None, admission);
         assert!(futures::FutureExt::now_or_never(write).is_none());
         let is_held = released.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty);
@@ -248,7 +249,7 @@ mod tests {
         let (store, faults) = open_faulty(FJALL, dir.path()).unwrap();
         store.open_live(&[Slot(0)]).unwrap();
         std::thread::scope(|scope| {
-            let _hanging = faults.gate.lock().unwrap();
+            let _hanging = faults.gate.lock();
             scope.spawn(|| store.open_live(&[Slot(1)]).unwrap());
             let began = Instant::now();
             while store.stalled_for() < Some(Duration::from_millis(50)) {

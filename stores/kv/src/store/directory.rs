@@ -28,10 +28,7 @@ use super::{
     upgrade,
     writer::Writer,
 };
-use crate::{
-    engine::{BUILT_IN, Check, EngineKind, FJALL},
-    lock,
-};
+use crate::engine::{BUILT_IN, Check, EngineKind, FJALL};
 
 /// The directory's format version. Increase it when the meaning of a row's bytes changes.
 pub(super) const FORMAT: u64 = 2;
@@ -279,7 +276,7 @@ impl Directory {
         })?;
         self.remove_leftovers();
         self.disk.measure();
-        *lock(&store.shared().key_hash) = self.key_hash;
+        *store.shared().key_hash.lock() = self.key_hash;
         Ok(store)
     }
 

@@ -10,19 +10,19 @@ use std::{
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use annulus_agent::store::{Space, StoreError};
+use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate};
 use tracing::{info, warn};
 
 use crate::{
     engine::{self, EngineError, Upkeep},
-    lock,
     store::file_system::FileSystem,
 };
 
@@ -121,7 +121,7 @@ impl Disk {
 
     /// Updates [`Self::is_full`] and the ballast. `None` if the file system does not tell its size.
     pub fn measure(&self) -> Option<Space> {
-        let mut ballast = lock(&self.ballast);
+        let mut ballast = self.ballast.lock();
         let Some(disk) = FileSystem::of(&self.dir) else {
             // Nothing would show that space has returned.
             self.set_full(false);
@@ -241,7 +241,7 @@ impl Disk {
                 }
                 result => return result,
             };
-            let mut ballast = lock(&self.ballast);
+            let mut ballast = self.ballast.lock();
             self.set_full(true);
             let smaller = ballast.bytes.saturating_sub(RELEASE_BYTES);
             if ballast.bytes > 0 && ballast.resize(smaller).is_ok() {
@@ -281,7 +281,7 @@ mod tests {
         // On 80 MiB, the floor and the ballast are 2 MiB.
         for (available, full, ballast) in [(0, true, 1), (4, true, 1), (5, false, 2), (2, false, 2)]
         {
-            let space = disk.update(&mut lock(&disk.ballast), available * MIB, 80 * MIB);
+            let space = disk.update(&mut disk.ballast.lock(), available * MIB, 80 * MIB);
             assert_eq!((space.full, disk.claim(1, 1, false).is_err()), (full, full));
             assert_eq!(ballast_bytes(dir.path()), ballast * MIB);
             assert_eq!(disk.claim(1, 1, true).is_ok(), available > 0);
@@ -309,7 +309,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk::open(dir.path());
         disk.measure();
-        disk.update(&mut lock(&disk.ballast), 3 * MIB, 80 * MIB);
+        disk.update(&mut disk.ballast.lock(), 3 * MIB, 80 * MIB);
         let first = disk.claim(1, MIB as usize, false).unwrap();
         assert!(disk.claim(1, MIB as usize, false).is_err());
         drop(first);

@@ -6,13 +6,14 @@ use std::{
     fs::File,
     ops::{ControlFlow, Range},
     sync::{
-        Arc, Mutex, RwLock,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
 use tracing::warn;
 
 use super::{
@@ -20,10 +21,7 @@ use super::{
     disk::Disk,
     rows::{SUMMARY_KEY, Summary},
 };
-use crate::{
-    engine::{Change, Engine, EngineError, Result, Snapshot, Upkeep},
-    lock, read_lock, write_lock,
-};
+use crate::engine::{Change, Engine, EngineError, Result, Snapshot, Upkeep};
 
 /// A scan lets the engine close after this many bytes.
 const SCAN_PIECE_BYTES: usize = 4 << 20;
@@ -96,16 +94,16 @@ impl Handle {
     }
 
     pub fn close(&self) {
-        *write_lock(&self.open) = None;
+        *self.open.write() = None;
     }
 
     fn with<T>(&self, call: impl FnOnce(&Open) -> Result<T>) -> Result<T> {
-        call(read_lock(&self.open).as_ref().ok_or_else(closed)?)
+        call(self.open.read().as_ref().ok_or_else(closed)?)
     }
 
     /// Opens the engine again, and repeats the unsynced commits that it has lost. Reads wait meanwhile.
     fn reopen(&self, files: &Files, writing: &Writing) -> Result<()> {
-        let mut open = write_lock(&self.open);
+        let mut open = self.open.write();
         self.reopenings.fetch_add(1, Relaxed);
         *open = None;
         let engine = &open.insert(Open::new((files.open)()?)).engine;
@@ -128,7 +126,7 @@ impl Handle {
     }
 
     fn has_snapshots(&self) -> bool {
-        (self.with(|open| Ok(!lock(&open.snapshots).is_empty()))).unwrap_or(false)
+        (self.with(|open| Ok(!open.snapshots.lock().is_empty()))).unwrap_or(false)
     }
 
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
@@ -137,19 +135,14 @@ impl Handle {
 
     /// Does not wait for a reopening.
     pub fn get_from_memory(&self, key: &[u8]) -> Option<Bytes> {
-        self.open
-            .try_read()
-            .ok()?
-            .as_ref()?
-            .engine
-            .get_from_memory(key)
+        self.open.try_read()?.as_ref()?.engine.get_from_memory(key)
     }
 
     pub fn view(self: &Arc<Self>) -> Result<View> {
         let id = self.next_view.fetch_add(1, Relaxed);
         self.with(|open| {
             let snapshot = open.engine.snapshot()?;
-            lock(&open.snapshots).insert(id, snapshot.into());
+            open.snapshots.lock().insert(id, snapshot.into());
             Ok(())
         })?;
         let handle = self.clone();
@@ -161,7 +154,7 @@ impl Handle {
         let Some(files) = &self.files else {
             return self.with(|open| open.engine.commit(&changes, sync));
         };
-        let mut writing = lock(&self.writing);
+        let mut writing = self.writing.lock();
         let sync = sync || writing.unsynced.len() >= MAX_UNSYNCED_COMMITS;
         let sizes = changes.iter();
         let sizes = sizes.map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
@@ -210,12 +203,12 @@ impl Handle {
     /// Call it right after a synced commit.
     pub fn discard_unreadable(&self) -> Result<()> {
         let discarded = self.with(|open| open.engine.discard_unreadable());
-        self.reopen_after(discarded, &lock(&self.writing))
+        self.reopen_after(discarded, &self.writing.lock())
     }
 
     /// Reopens an engine that `wants` it, once no snapshot is open or that has taken too long.
     pub fn reopen_if_quiet(&self, wants: bool) -> Result<()> {
-        let mut writing = lock(&self.writing);
+        let mut writing = self.writing.lock();
         let since = writing.reopen_since.take().unwrap_or_else(Instant::now);
         if !wants {
             return Ok(());
@@ -281,7 +274,7 @@ pub(super) struct View {
 impl View {
     fn with<T>(&self, call: impl FnOnce(&dyn Snapshot) -> Result<T>) -> Result<T> {
         self.handle.with(|open| {
-            let snapshot = lock(&open.snapshots).get(&self.id).cloned();
+            let snapshot = open.snapshots.lock().get(&self.id).cloned();
             call(&*snapshot.ok_or_else(closed)?)
         })
     }
@@ -318,7 +311,7 @@ impl Drop for View {
     fn drop(&mut self) {
         drop(self.handle.with(|open| {
             // Released after the lock, because that may delete files.
-            let snapshot = lock(&open.snapshots).remove(&self.id);
+            let snapshot = open.snapshots.lock().remove(&self.id);
             drop(snapshot);
             Ok(())
         }));

@@ -1,16 +1,13 @@
 //! The writer for simulations, which runs jobs in a tokio task after the simulated disk's delay.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     Shared, StoreFault,
     writer::{Committer, Job},
 };
-use crate::lock;
 
 /// How long the next sync takes.
 pub(super) type Pace = Box<dyn Fn() -> Duration + Send + Sync>;
@@ -44,7 +41,7 @@ impl InPlace {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Whether the simulated disk is stalled. A blocking call must then fail, because waiting would
@@ -78,7 +75,7 @@ impl InPlace {
 
     /// Runs all queued jobs, and then `last`.
     pub fn execute(self: &Arc<Self>, last: Option<Job>) {
-        let mut committer = lock(&self.committer);
+        let mut committer = self.committer.lock();
         let mut state = self.state();
         let jobs: Vec<Job> = state.jobs.drain(..).chain(last).collect();
         let broken = state.broken.clone();

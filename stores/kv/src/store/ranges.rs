@@ -17,7 +17,6 @@ use super::{
     merge::{Batch, Fault, Merge},
     writer::Work,
 };
-use crate::lock;
 
 /// The longest that a part of a copy waits for the engine. A conversion or a stop waits for it in turn.
 const MAX_BACKLOG_WAIT: Duration = Duration::from_secs(2);
@@ -34,7 +33,7 @@ impl Store {
 
     /// The hash that orders the rows of new replicas.
     pub(super) fn key_hash(&self) -> KeyHash {
-        *lock(&self.shared().key_hash)
+        *self.shared().key_hash.lock()
     }
 
     fn delay_repair(&self, slot: Slot, copy: Copy) {
@@ -262,7 +261,7 @@ impl RangeStore for Store {
     }
 
     fn health(&self) -> annulus_agent::Health {
-        let notices = lock(&self.shared().notices).upgrade();
+        let notices = self.shared().notices.lock().upgrade();
         notices
             .and_then(|notices| notices.text())
             .map(annulus_agent::Health::Warning)
@@ -281,7 +280,7 @@ impl RangeStore for Store {
         };
         self.shared().last_stop.store(stop.0, Ordering::Relaxed);
         if let Some(lookup) = &view.lookup {
-            *lock(&self.shared().key_hash) = KeyHash::of(&lookup.snapshot().layout);
+            *self.shared().key_hash.lock() = KeyHash::of(&lookup.snapshot().layout);
         }
         Ok(())
     }

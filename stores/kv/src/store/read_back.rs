@@ -16,7 +16,6 @@ use super::{
     rows,
     scan::ReplicaReader,
 };
-use crate::lock;
 
 impl Store {
     /// See [`annulus_agent::RangeStore::read_back`].
@@ -41,7 +40,7 @@ impl Store {
         }
         let (id, running, mut correction) = found?;
         // The scan does not read the indexes, so a failed read may have met damage that it missed.
-        correction.is_damaged |= lock(&self.shared().suspects).contains(&id);
+        correction.is_damaged |= self.shared().suspects.lock().contains(&id);
         if correction.is_damaged {
             on_damage()?;
         }
@@ -49,7 +48,7 @@ impl Store {
             let is_damaged = correction.is_damaged;
             self.execute(move |batch| batch.correct(id, correction))?;
             if is_damaged {
-                lock(&self.shared().suspects).remove(&id);
+                self.shared().suspects.lock().remove(&id);
             }
         }
         Ok(())
@@ -57,7 +56,7 @@ impl Store {
 
     /// See [`annulus_agent::RangeStore::unchecked`].
     pub(super) fn unchecked_replicas(&self) -> Vec<(Slot, Copy)> {
-        let suspects = lock(&self.shared().suspects).clone();
+        let suspects = self.shared().suspects.lock().clone();
         let (mut damaged, mut unknown) = (Vec::new(), Vec::new());
         let catalog = self.shared().catalog();
         let ids: BTreeSet<AreaId> = catalog

@@ -3,16 +3,15 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    sync::{Mutex, MutexGuard},
     time::Duration,
 };
 
 use annulus_agent::digest::{RecordHash, Sum};
 use annulus_ring::Position;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::catalog::AreaId;
-use crate::lock;
 
 /// The limit on logged writes per replica: one second's worth at 2,000 writes per second.
 const MAX_ENTRIES_PER_AREA: usize = 2_048;
@@ -94,14 +93,10 @@ struct AreaLogs {
 }
 
 impl Undo {
-    fn logs(&self) -> MutexGuard<'_, AreaLogs> {
-        lock(&self.logs)
-    }
-
     /// Logs a transaction's writes to one replica. Call it before the commit, so that a reader that sees
     /// a write also finds its entry. Other readers skip the entry, which is above their watermark.
     pub fn note(&self, noted: Noted) {
-        let mut logs = self.logs();
+        let mut logs = self.logs.lock();
         if logs.count > MAX_ENTRIES {
             *logs = AreaLogs::default();
         }
@@ -130,7 +125,7 @@ impl Undo {
         if cut == held {
             return Ok(());
         }
-        let logs = self.logs();
+        let logs = self.logs.lock();
         let log = logs.by_area.get(&area).ok_or(held)?;
         if cut < log.since {
             return Err(log.since);
@@ -149,7 +144,7 @@ impl Undo {
 
     /// Drops the log of a replica that is no longer live.
     pub fn forget(&self, area: AreaId) {
-        let mut logs = self.logs();
+        let mut logs = self.logs.lock();
         if let Some(log) = logs.by_area.remove(&area) {
             logs.count -= log.changes.len();
         }

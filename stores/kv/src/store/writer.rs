@@ -26,7 +26,7 @@ use super::{
     in_place::InPlace,
     merge::{Batch, Fault, Merge, Outcome},
 };
-use crate::{engine::EngineError, lock};
+use crate::engine::EngineError;
 
 /// The capacity of the job queue. `MAX_PENDING` limits an owner's writes before they get here.
 const QUEUE_CAPACITY: usize = 32_768;
@@ -306,7 +306,7 @@ impl Committer {
         let Some(lost) = upkeep.unreadable else {
             return (shared.engine.reopen_if_quiet(upkeep.wants_reopening)).map_err(fail);
         };
-        *lock(&shared.damaged_file) = upkeep.unreadable_file;
+        *shared.damaged_file.lock() = upkeep.unreadable_file;
         let damage_jobs = || {
             let lost = lost.clone();
             let work = Work::Other(Box::new(move |batch| {

@@ -2,14 +2,14 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, Weak},
+    sync::{Arc, Weak},
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 use super::commit::Written;
-use crate::lock;
 
 type Table = Mutex<HashMap<Bytes, Weak<Entry>>>;
 
@@ -39,7 +39,7 @@ impl Locks {
     }
 
     fn entry(&self, tag: &Bytes) -> Arc<Entry> {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         if let Some(entry) = table.get(tag).and_then(Weak::upgrade) {
             return entry;
         }
@@ -64,7 +64,7 @@ impl Locked {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         // The tag may have a new entry already.
         if table
             .get(&self.tag)

@@ -1,14 +1,15 @@
 //! What keeps a node's tags or services from working, for `annulus check`. Viewers can read it, so it names no tag.
 
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use annulus_agent::guard::{EpochGuard, NodeView};
 use annulus_ring::Epoch;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::check_supported;
-use crate::{lock, refused::Cause};
+use crate::refused::Cause;
 
 /// An import that takes no step for this long has probably ended.
 const IMPORT_STALL: Duration = Duration::from_secs(10);
@@ -43,19 +44,19 @@ impl Notices {
     }
 
     pub fn services(&self) -> Vec<&'static str> {
-        lock(&self.state).services.clone().unwrap_or_default()
+        self.state.lock().services.clone().unwrap_or_default()
     }
 
     pub fn set_services(&self, services: Vec<&'static str>) {
-        lock(&self.state).services = Some(services);
+        self.state.lock().services = Some(services);
     }
 
     pub(super) fn set_lacking_peer(&self, text: Option<String>) {
-        lock(&self.state).lacking_peer = text;
+        self.state.lock().lacking_peer = text;
     }
 
     pub(super) fn set_job(&self, number: usize, failure: Option<String>) {
-        let jobs = &mut lock(&self.state).jobs;
+        let jobs = &mut self.state.lock().jobs;
         jobs.remove(&number);
         jobs.extend(failure.map(|failure| (number, failure)));
     }
@@ -65,7 +66,7 @@ impl Notices {
         let Some(term) = own_term(&self.guard.view(), tag) else {
             return;
         };
-        let partial = &mut lock(&self.state).partial;
+        let partial = &mut self.state.lock().partial;
         if is_step || partial.get(tag).is_some_and(|(noted, _)| *noted != term) {
             partial.remove(tag);
         }
@@ -76,11 +77,11 @@ impl Notices {
     }
 
     pub(super) fn note_whole(&self, tag: &[u8]) {
-        lock(&self.state).partial.remove(tag);
+        self.state.lock().partial.remove(tag);
     }
 
     pub fn text(&self) -> Option<String> {
-        let (mut state, view) = (lock(&self.state), self.guard.view());
+        let (mut state, view) = (self.state.lock(), self.guard.view());
         let mut parts: Vec<String> = Vec::new();
         if state.services.is_some()
             && let Err(Cause::Invalid { message, .. }) = check_supported(&self.guard)

@@ -1,12 +1,9 @@
 //! Clients and nodes recover when DNS temporarily resolves a name to the wrong node.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use annulus_client::{Dial, DialSettings};
+use parking_lot::Mutex;
 use tonic::transport::Endpoint;
 
 use super::cluster::{Cluster, until};
@@ -24,29 +21,23 @@ impl Dns {
         let dns = self.clone();
         Dial::new(DialSettings::default(), move |endpoint| {
             let name = endpoint.uri().authority().unwrap().to_string();
-            let address = dns
-                .stale
-                .lock()
-                .unwrap()
-                .get(&name)
-                .cloned()
-                .unwrap_or(name);
+            let address = dns.stale.lock().get(&name).cloned().unwrap_or(name);
             let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-            dns.dialed.lock().unwrap().push(address);
+            dns.dialed.lock().push(address);
             endpoint.connect_lazy()
         })
     }
 
     fn misdirect(&self, name: String, to: String) {
-        self.stale.lock().unwrap().insert(name, to);
+        self.stale.lock().insert(name, to);
     }
 
     fn catch_up(&self) {
-        self.stale.lock().unwrap().clear();
+        self.stale.lock().clear();
     }
 
     fn dialed(&self) -> Vec<String> {
-        self.dialed.lock().unwrap().clone()
+        self.dialed.lock().clone()
     }
 
     async fn client(&self, cluster: &Cluster) -> KvClient {

@@ -103,7 +103,7 @@ async fn attach_waits_for_an_abandoned_import_and_stops_the_next_one() {
     slots.sort_unstable();
     let other = annulus_ring::Slot(slot().0 ^ 1);
     let state = a.ownership.state();
-    state.slots.lock().unwrap().insert(other, "other".into());
+    state.slots.lock().insert(other, "other".into());
     let gate = b.ownership.state().gate.lock().await;
     let both = json!({"slots": slots, "terms": ["5", "5"]});
     assert!(is_blocked(b.hook("prepare", both)).await);

@@ -4,11 +4,7 @@ mod hooks;
 mod layer;
 mod leaving;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use annulus_ring::{Endpoint, HashName, Slot};
 use bytes::Bytes;
@@ -17,6 +13,7 @@ use futures::{
     future::BoxFuture,
     stream::{self, BoxStream},
 };
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::{Admission, Options, Origin, Ownership, Peers, Permit, State, error::status_of};
@@ -44,22 +41,22 @@ struct Memory {
 
 impl State for Memory {
     async fn export(&self, slot: Slot) -> Result<Bytes, Error> {
-        let bytes = self.slots.lock().unwrap().get(&slot).cloned();
+        let bytes = self.slots.lock().get(&slot).cloned();
         Ok(bytes.unwrap_or_default())
     }
 
     async fn import(&self, slot: Slot, bytes: Bytes) -> Result<(), Error> {
         drop(self.gate.lock().await);
-        *self.imports.lock().unwrap() += 1;
+        *self.imports.lock() += 1;
         if bytes == "bad" {
             return Err("unreadable".into());
         }
-        self.slots.lock().unwrap().insert(slot, bytes);
+        self.slots.lock().insert(slot, bytes);
         Ok(())
     }
 
     async fn delete(&self, slot: Slot) -> Result<(), Error> {
-        self.slots.lock().unwrap().remove(&slot);
+        self.slots.lock().remove(&slot);
         Ok(())
     }
 }
@@ -175,17 +172,17 @@ impl Node {
     }
 
     fn put(&self, value: &'static str) {
-        let mut slots = self.ownership.state().slots.lock().unwrap();
+        let mut slots = self.ownership.state().slots.lock();
         slots.insert(slot(), value.into());
     }
 
     fn get(&self) -> Bytes {
-        let slots = self.ownership.state().slots.lock().unwrap();
+        let slots = self.ownership.state().slots.lock();
         slots.get(&slot()).cloned().unwrap_or_default()
     }
 
     fn imports(&self) -> usize {
-        *self.ownership.state().imports.lock().unwrap()
+        *self.ownership.state().imports.lock()
     }
 }
 

@@ -1,11 +1,9 @@
 //! What the running copies last said about themselves.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeMap;
 
 use annulus_mover::{Task, Token};
+use parking_lot::{Mutex, MutexGuard};
 
 #[derive(Debug, Default)]
 pub(super) struct Progress(Mutex<BTreeMap<Token, String>>);
@@ -27,7 +25,7 @@ impl Progress {
     }
 
     fn texts(&self) -> MutexGuard<'_, BTreeMap<Token, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -10,9 +10,9 @@ use annulus_client::{Client, LookupError};
 use annulus_ring::{Availability, Endpoint, Epoch, Handle, Lookup, Member, NodeId, Step};
 use annulus_util::Backoff;
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::{
-    lock,
     request::{Dumped, Rejected, Stamped, Write},
     server::{RESERVED_PREFIX, Server, ServerError},
     tls::RedisTls,
@@ -390,7 +390,7 @@ impl CacheClient {
         let Some(address) = lookup.service(node) else {
             return Err(CacheError::UnknownServer { node: node.clone() });
         };
-        let mut published = lock(&self.published);
+        let mut published = self.published.lock();
         if let Some(server) = published.get(address) {
             return Ok(server.clone());
         }

@@ -1,9 +1,10 @@
 //! The agent's subscription to load reports. Reports wait in the connection until the next sample, so
 //! no thread reads them.
 
-use std::{fmt, sync::Mutex};
+use std::fmt;
 
 use annulus_agent::{NodeView, SlotLoad};
+use parking_lot::Mutex;
 use redis::{Connection, Msg, RedisResult, Value, cmd};
 use tracing::{debug, info, warn};
 
@@ -12,7 +13,7 @@ use super::{
     coverage::Coverage,
     report::{Recipient, Reports},
 };
-use crate::{lock, server::Server};
+use crate::server::Server;
 
 /// Has three locks, so that only [`Self::collect`] waits for the server.
 #[derive(Default)]
@@ -30,14 +31,14 @@ impl fmt::Debug for Collector {
 
 impl Collector {
     pub(crate) fn adopt(&self, view: &NodeView) {
-        *lock(&self.recipient) = Recipient::of(view);
+        *self.recipient.lock() = Recipient::of(view);
     }
 
     /// Reads the reports that have arrived. `total` is the server's running total of calls, or `None` if
     /// it did not answer. Returns the running total of gateway requests that `total` lacks. Blocks.
     pub(crate) fn collect(&self, server: &Server, total: Option<u64>) -> u64 {
-        let recipient = lock(&self.recipient).clone();
-        let mut subscription = lock(&self.subscription);
+        let recipient = self.recipient.lock().clone();
+        let mut subscription = self.subscription.lock();
         let load = match total {
             Some(total) => subscription.sample(server, recipient.as_ref(), total),
             None => {
@@ -45,13 +46,13 @@ impl Collector {
                 SlotLoad::unknown()
             }
         };
-        lock(&self.load).merge(load);
+        self.load.lock().merge(load);
         subscription.uncounted
     }
 
     /// The load that was collected since the previous call.
     pub(crate) fn take(&self) -> SlotLoad {
-        std::mem::take(&mut *lock(&self.load))
+        std::mem::take(&mut *self.load.lock())
     }
 }
 

@@ -4,7 +4,7 @@ use std::{
     collections::{HashMap, VecDeque},
     path::Path,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -15,10 +15,10 @@ use annulus_agent::{
 };
 use annulus_ring::{SessionId, Slot, Step};
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::{CALL_ENTRIES, RedisStore, failed, keys::Keys};
 use crate::{
-    lock,
     problems::Skip,
     request::{Dumped, Rejected},
 };
@@ -57,7 +57,7 @@ impl RedisStore {
     pub(super) fn dump(&self, view: &NodeView, slot: Slot) -> Result<Dumps, StoreError> {
         let is_moving = |slot| view.sets(slot).gainers().next().is_some();
         let session = view.session().filter(|_| is_moving(slot));
-        let scan = match &mut *lock(&self.inner.scan) {
+        let scan = match &mut *self.inner.scan.lock() {
             Some(scan) if session.is_some() && scan.session == session => scan.clone(),
             // A late call of an earlier transition must not replace the running one's scan.
             kept if session > kept.as_ref().and_then(|scan| scan.session) => {
@@ -66,7 +66,7 @@ impl RedisStore {
             _ => Scan::new(session, &self.inner.dir),
         };
         // Concurrent callers wait here. After an error, the next one continues from the cursor.
-        let mut progress = lock(&scan.progress);
+        let mut progress = scan.progress.lock();
         while let (keys, Some(cursor)) = &mut *progress {
             if self.inner.catalog.view().and_then(|now| now.session()) != view.session() {
                 return Err(failed(Rejected::Stale));
@@ -117,7 +117,7 @@ impl Dumps {
     fn advance(&mut self) -> Result<(), StoreError> {
         let (store, slot) = (&self.store, self.slot);
         while self.keys.len() < CALL_ENTRIES.min(self.left) {
-            let block = lock(&self.scan.progress).0.block(slot, self.next_block);
+            let block = self.scan.progress.lock().0.block(slot, self.next_block);
             let block =
                 block.and_then(|block| block.ok_or(std::io::ErrorKind::UnexpectedEof.into()));
             self.keys.extend(block.map_err(|error| StoreError::Backend {
@@ -148,7 +148,7 @@ impl Dumps {
 
         let has_unsent = dumps.iter().any(|dump| matches!(dump, Dumped::TooLarge));
         let is_first = self.sent.0 <= CHUNK_RECORDS && self.sent.1 <= CHUNK_BYTES;
-        let mut first_dumps = lock(&self.scan.first_dumps);
+        let mut first_dumps = self.scan.first_dumps.lock();
         let first_dumps = first_dumps.entry(slot).or_default();
         for (mut dump, key) in dumps
             .into_iter()
@@ -198,7 +198,7 @@ impl Iterator for Dumps {
         }
         if self.ready.is_empty() && std::mem::take(&mut self.dumped) > 0 {
             self.store.problems().succeed(self.slot);
-            lock(&self.scan.first_dumps).remove(&self.slot);
+            self.scan.first_dumps.lock().remove(&self.slot);
         }
         self.ready.pop_front().map(Ok)
     }

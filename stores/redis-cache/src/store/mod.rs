@@ -5,7 +5,7 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, RwLock,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -16,6 +16,7 @@ use annulus_agent::{
 };
 use annulus_ring::{Endpoint, SessionId, Slot, Step};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tracing::{info, warn};
 
 use self::{dump::Scan, pace::Paced};
@@ -24,7 +25,6 @@ use crate::{
     entry::Entry,
     fence::{self, Fence, FenceError},
     load::Collector,
-    lock,
     problems::{Problems, Skip},
     request::Rejected,
     server::{Server, ServerError},
@@ -200,7 +200,7 @@ impl RedisStore {
     }
 
     fn update_fence(&self, preflight: bool, view: Option<&NodeView>) -> Result<(), StoreError> {
-        let (mut fence, server) = (lock(&self.inner.fence), &self.inner.server);
+        let (mut fence, server) = (self.inner.fence.lock(), &self.inner.server);
         if let Some(view) = view {
             fence.refill.terms = self.catalog().guard().and_then(EpochGuard::refill_terms);
             fence.adopt(view, self.catalog().guard().and_then(|it| it.down_epoch()));
@@ -216,7 +216,10 @@ impl RedisStore {
                 checked => checked,
             }
         });
-        if let Some(scan) = lock(&self.inner.scan)
+        if let Some(scan) = self
+            .inner
+            .scan
+            .lock()
             .as_ref()
             .filter(|_| fence.purges > purges)
         {
@@ -276,11 +279,11 @@ impl RedisStore {
     }
 
     pub(crate) fn fence(&self) -> MutexGuard<'_, Fence> {
-        lock(&self.inner.fence)
+        self.inner.fence.lock()
     }
 
     pub(crate) fn problems(&self) -> MutexGuard<'_, Problems> {
-        lock(&self.inner.problems)
+        self.inner.problems.lock()
     }
 
     /// Gives the store the guard whose view maps keys to slots. Call it right after the agent starts.
@@ -298,7 +301,7 @@ impl RedisStore {
 
     /// Deletes the fence and all entries of the node `holder`, which has left its ring. Blocks.
     pub(crate) fn clear(&self, holder: &str) -> Result<(), StoreError> {
-        let cleared = lock(&self.inner.fence).clear(&self.inner.server, holder);
+        let cleared = self.inner.fence.lock().clear(&self.inner.server, holder);
         info!(
             count = cleared.map_err(failed)?,
             "deleted the entries of the removed node"
@@ -408,7 +411,10 @@ impl CacheStore for RedisStore {
         let copying = view
             .session()
             .filter(|_| view.step() < Some(Step::Switched));
-        lock(&self.inner.scan).take_if(|scan| scan.session != copying);
+        self.inner
+            .scan
+            .lock()
+            .take_if(|scan| scan.session != copying);
         let preflight = matches!(view.step(), Some(Step::Prepared | Step::Writing));
         self.update_fence(preflight, Some(view))?;
         // A gateway cannot tell whether the copy has brought a write, so such writes should end before the switch.
@@ -431,7 +437,9 @@ impl CacheStore for RedisStore {
     fn sample_sizes(&self) -> Option<Result<SlotSizes, StoreError>> {
         let view = self.catalog().view()?;
         Some(
-            lock(&self.inner.sizes)
+            self.inner
+                .sizes
+                .lock()
                 .advance(&self.inner.bulk, &view)
                 .map_err(failed),
         )
@@ -458,13 +466,13 @@ impl CacheStore for RedisStore {
             return Ok(0);
         }
         // While any of these holds, the keys may be left from this node's membership or aborted join.
-        let (_fence, server) = (lock(&self.inner.fence), &self.inner.server);
+        let (_fence, server) = (self.inner.fence.lock(), &self.inner.server);
         let view = self
             .catalog()
             .view()
             .ok_or_else(|| failed(Rejected::Unready))?;
         if !annulus_agent::RangeStore::holdings(self)?.is_empty()
-            || self.inner.purging.try_write().is_err()
+            || self.inner.purging.try_write().is_none()
             || fence::serves_slots(server, &view).map_err(failed)?
         {
             return Ok(0);

@@ -1,12 +1,13 @@
 //! Runs an agent's scans, dumps and restores so that they yield to clients.
 
 use std::{
-    sync::Mutex,
     thread,
     time::{Duration, Instant},
 };
 
-use crate::{lock, server::Server};
+use parking_lot::Mutex;
+
+use crate::server::Server;
 
 /// The longest pause, so that one stall does not delay a copy twice.
 const MAX_PAUSE: Duration = Duration::from_millis(250);
@@ -33,7 +34,7 @@ impl Paced {
     /// Runs `call` alone, after a pause as long as the previous call took. Bulk work thus gets at most half of
     /// the server's time, and less as other requests make its calls wait.
     pub(super) fn run<T>(&self, call: impl FnOnce(&Server) -> T) -> T {
-        let mut next = lock(&self.next);
+        let mut next = self.next.lock();
         thread::sleep(next.saturating_duration_since(Instant::now()));
         let began = Instant::now();
         let result = call(&self.server);

@@ -15,7 +15,6 @@ use annulus_ring::Epoch;
 use tracing::{debug, warn};
 
 use super::RedisStore;
-use crate::lock;
 
 /// Exists once no count is needed: the server had no such key, or entered its ring with the operator's consent.
 const FILE: &str = "no-unserved-keys";
@@ -69,7 +68,7 @@ impl Unserved {
 impl RedisStore {
     /// Scans some more keys if the ring is at rest, and returns the count so far. Blocks.
     pub(super) fn unserved_keys(&self) -> u64 {
-        let mut unserved = lock(&self.inner.unserved);
+        let mut unserved = self.inner.unserved.lock();
         let is_at_rest = |view: &NodeView| view.own.is_some() && view.session().is_none();
         if unserved.is_needed
             && let Some(view) = self.inner.catalog.view()
@@ -96,7 +95,7 @@ impl RedisStore {
             .iter()
             .map(|holding| holding.slot)
             .collect();
-        if scan.ended.is_some() || self.inner.purging.try_write().is_err() {
+        if scan.ended.is_some() || self.inner.purging.try_write().is_none() {
             return None;
         }
         let own = view.own?;

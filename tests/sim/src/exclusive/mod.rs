@@ -16,7 +16,7 @@ mod work;
 use std::{
     collections::{BTreeMap, BTreeSet},
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use annulus_proto::v1;
@@ -31,6 +31,7 @@ use crate::{
 };
 use checker::{Checker, Instance};
 use driver::Driver;
+use parking_lot::Mutex;
 
 /// The seeds that are multiples of this simulate an exclusive ring too.
 pub const SEED_STRIDE: u64 = 3;
@@ -147,7 +148,7 @@ struct Shared {
 
 impl Shared {
     fn with<T>(&self, access: impl FnOnce(&mut State) -> T) -> T {
-        access(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        access(&mut self.state.lock())
     }
 }
 

@@ -1,11 +1,6 @@
 //! A counter service on the real middleware.
 
-use std::{
-    collections::BTreeMap,
-    net::Ipv4Addr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::Ipv4Addr, sync::Arc, time::Duration};
 
 use annulus_ring::{Endpoint, Slot};
 use annulus_sidecar::{
@@ -19,6 +14,7 @@ use futures::{
     future::BoxFuture,
     stream::{self, BoxStream},
 };
+use parking_lot::Mutex;
 use tokio::time::sleep;
 use turmoil::net::UdpSocket;
 
@@ -51,12 +47,8 @@ struct Counts {
 }
 
 impl Counts {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Slot, u64>> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn increment(&self, slot: Slot) -> u64 {
-        let mut counts = self.lock();
+        let mut counts = self.counts.lock();
         let count = counts.entry(slot).or_default();
         *count += 1;
         *count
@@ -65,7 +57,7 @@ impl Counts {
 
 impl State for Counts {
     async fn export(&self, slot: Slot) -> Result<Bytes, Error> {
-        let count = self.lock().get(&slot).map(u64::to_string);
+        let count = self.counts.lock().get(&slot).map(u64::to_string);
         Ok(Bytes::from(count.unwrap_or_default()))
     }
 
@@ -75,12 +67,12 @@ impl State for Counts {
             return Err("an injected failure".into());
         }
         let count: u64 = std::str::from_utf8(&bytes)?.parse()?;
-        self.lock().insert(slot, count);
+        self.counts.lock().insert(slot, count);
         Ok(())
     }
 
     async fn delete(&self, slot: Slot) -> Result<(), Error> {
-        self.lock().remove(&slot);
+        self.counts.lock().remove(&slot);
         Ok(())
     }
 }

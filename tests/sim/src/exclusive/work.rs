@@ -1,12 +1,13 @@
 //! What runs in a slot for long: streams and workers.
 
-use std::{collections::BTreeSet, sync::Arc, sync::Mutex, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use annulus_ring::Slot;
 use annulus_sidecar::{
     Error,
     middleware::{Permit, Token, Worker},
 };
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::{Shared, checker::Instance};
@@ -46,7 +47,7 @@ pub(super) struct Ticker {
 
 impl Ticker {
     fn note(&self, token: Token, is_gained: bool) {
-        let mut gained = self.gained.lock().expect("no holder panics");
+        let mut gained = self.gained.lock();
         let alternates = match is_gained {
             true => gained.insert(token.slot),
             false => gained.remove(&token.slot),

@@ -21,7 +21,7 @@ mod setup;
 use std::{
     collections::{BTreeMap, BTreeSet},
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use annulus_mover::{Task, TaskKind, Token};
@@ -39,6 +39,7 @@ use faults::FAULTS;
 use operations::OPERATIONS;
 use outages::Outages;
 use overlap::OVERLAPS;
+use parking_lot::Mutex;
 use plays::{INCIDENTS, WIDE_INCIDENTS};
 
 const SLOT_BITS: u32 = 6;
@@ -171,7 +172,7 @@ struct Shared(Arc<Mutex<State>>);
 
 impl Shared {
     fn with<T>(&self, access: impl FnOnce(&mut State) -> T) -> T {
-        access(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        access(&mut self.0.lock())
     }
 }
 

@@ -1,10 +1,6 @@
 //! `ClaimTask`: waits until a task is ready, and commits a token for it.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use annulus_membership::{
     Command, MAX_REASON, Outcome, Rejection, RequestId, RingCommand, State, Wait,
@@ -13,6 +9,7 @@ use annulus_membership::{
 use annulus_proto::{MAX_CLAIM_WAIT_MS, v1};
 use annulus_ring::RingName;
 use futures::FutureExt as _;
+use parking_lot::Mutex;
 use tokio::{
     sync::Mutex as AsyncMutex,
     time::{Instant, sleep},
@@ -35,7 +32,7 @@ pub(super) struct Locks(Mutex<BTreeMap<RingName, Arc<AsyncMutex<()>>>>);
 
 impl Locks {
     fn of(&self, ring: &RingName) -> Arc<AsyncMutex<()>> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.0.lock();
         if !locks.contains_key(ring) {
             locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         }

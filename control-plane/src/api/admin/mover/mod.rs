@@ -5,7 +5,7 @@ mod claim;
 mod finish;
 mod stores;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use annulus_membership::{Command, Rejection, RingState, State, external::ClaimKey};
 use annulus_proto::{
@@ -13,6 +13,7 @@ use annulus_proto::{
     v1::{self, mover_client::MoverClient},
 };
 use annulus_ring::RingName;
+use parking_lot::Mutex;
 use tonic::{Request, Response, Status, transport::Channel};
 
 use super::{audit, external, request_id_of, respond, unknown_ring};
@@ -45,7 +46,7 @@ impl Mover {
     }
 
     fn client_of(&self, leader: &Leader) -> Result<MoverClient<Channel>, ApiError> {
-        let mut kept = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.leader.lock();
         let channel = match kept.take() {
             Some((endpoint, channel)) if endpoint == leader.endpoint => channel,
             _ => channel_to(&self.context, &leader.endpoint)?,

@@ -1,18 +1,15 @@
 //! The load generator's counters, which can be read while it runs.
 
 use std::{
-    sync::{
-        Mutex,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
 use hdrhistogram::Histogram;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{VIOLATIONS_KEPT, history::Verdict};
-use crate::lock;
 
 /// The values of a load's counters at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -120,11 +117,11 @@ impl Default for LatencyHistogram {
 impl LatencyHistogram {
     pub fn record(&self, took: Duration) {
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        lock(&self.0).saturating_record(us);
+        self.0.lock().saturating_record(us);
     }
 
     fn summary(&self) -> Latency {
-        let histogram = lock(&self.0);
+        let histogram = self.0.lock();
         Latency {
             p50_us: histogram.value_at_quantile(0.5),
             p99_us: histogram.value_at_quantile(0.99),
@@ -135,11 +132,11 @@ impl LatencyHistogram {
 
 impl Counters {
     pub fn begin(&self) {
-        lock(&self.time).since = Some(Instant::now());
+        self.time.lock().since = Some(Instant::now());
     }
 
     pub fn end(&self) {
-        let mut time = lock(&self.time);
+        let mut time = self.time.lock();
         if let Some(since) = time.since.take() {
             time.before += since.elapsed();
         }
@@ -170,7 +167,7 @@ impl Counters {
             }
         };
         tracing::error!(violation = %text, "the load generator found a consistency violation");
-        let mut violations = lock(&self.violations);
+        let mut violations = self.violations.lock();
         if violations.len() < VIOLATIONS_KEPT {
             violations.push(text.clone());
         }
@@ -178,7 +175,7 @@ impl Counters {
 
     pub fn snapshot(&self) -> Snapshot {
         let elapsed = {
-            let time = lock(&self.time);
+            let time = self.time.lock();
             time.before + time.since.map_or(Duration::ZERO, |since| since.elapsed())
         };
 

@@ -21,7 +21,7 @@ use std::{
     io,
     ops::Range,
     path::Path,
-    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -33,6 +33,7 @@ use fjall::{
     config::{BlockSizePolicy, PartitioningPolicy, PinningPolicy},
 };
 use lsm_tree::{InternalValue, Memtable};
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use self::{
@@ -41,7 +42,6 @@ use self::{
     shape::{MAX_L0_RUNS, Shape},
 };
 use super::{Change, Check, Engine, EngineError, Result, Snapshot, Upkeep, Visitor};
-use crate::lock;
 
 const KEYSPACE: &str = "rows";
 /// The folder of the keyspace's tables.
@@ -169,7 +169,7 @@ struct Sample {
 
 impl Fjall {
     fn sample(&self) -> Sample {
-        let (mut writing, id) = (lock(&self.writing), self.rows.tree.current_version().id());
+        let (mut writing, id) = (self.writing.lock(), self.rows.tree.current_version().id());
         writing.shape.take_if(|(known, _)| *known != id);
         let (_, shape) = (writing.shape).get_or_insert_with(|| (id, Shape::of(&self.rows)));
         self.gauge.largest_table.store(shape.largest_table, Relaxed);
@@ -199,9 +199,9 @@ impl Fjall {
             self.database
                 .persist(PersistMode::SyncData)
                 .map_err(error)?;
-            *lock(&self.recent) = None;
+            *self.recent.lock() = None;
             self.rows.rotate_memtable().map_err(error)?;
-            lock(&self.writing).last_flush = Some(Instant::now());
+            self.writing.lock().last_flush = Some(Instant::now());
             self.compactor.wake();
         }
         Ok(())
@@ -240,7 +240,7 @@ impl Fjall {
 
     /// Starts a purge if enough has become garbage since the last. The less space there is, the less it takes.
     fn purge_if_due(&self, now: &Sample, live_bytes: u64, is_full: bool) {
-        let mut writing = lock(&self.writing);
+        let mut writing = self.writing.lock();
         let used = now.shape.bytes() + now.buffered;
         let excess = used.cast_signed() - live_bytes.cast_signed();
         writing.purged_at = writing.purged_at.map(|lowest| lowest.min(excess));
@@ -274,7 +274,7 @@ impl Engine for Fjall {
     }
 
     fn get_from_memory(&self, key: &[u8]) -> Option<Bytes> {
-        let (memtable, seqno) = lock(&self.recent).clone()?;
+        let (memtable, seqno) = self.recent.lock().clone()?;
         let row = memtable.get(key, seqno).filter(|row| !row.is_tombstone())?;
         Some(Bytes::copy_from_slice(&row.value))
     }
@@ -282,7 +282,7 @@ impl Engine for Fjall {
     fn snapshot(&self) -> Result<Box<dyn Snapshot>> {
         // A commit can be flushed only after it has raised `visible`, so under this lock the tree still has
         // every row that the number selects.
-        let visible = lock(&self.visible);
+        let visible = self.visible.lock();
         let (seqno, version) = (
             *visible,
             self.rows.tree.get_version_history_lock().latest_version(),
@@ -320,8 +320,8 @@ impl Engine for Fjall {
             false => batch.durability(Some(mode)).commit().map_err(error)?,
         }
         let recent = (self.rows.tree.active_memtable(), self.database.seqno());
-        *lock(&self.visible) = recent.1;
-        *lock(&self.recent) = Some(recent);
+        *self.visible.lock() = recent.1;
+        *self.recent.lock() = Some(recent);
         self.keep_up(bytes)
     }
 
@@ -334,7 +334,7 @@ impl Engine for Fjall {
     }
 
     fn maintain(&self, live_bytes: Option<u64>) -> Result<Upkeep> {
-        let mut writing = lock(&self.writing);
+        let mut writing = self.writing.lock();
         writing.journal_age = match self.database.journal_count() {
             1 => 0,
             _ => writing.journal_age.saturating_add(1),

@@ -5,8 +5,9 @@ use std::{
     fs,
     os::unix::fs::{FileExt, symlink},
     path::PathBuf,
-    sync::Mutex,
 };
+
+use parking_lot::Mutex;
 
 use super::{damage::read_back, *};
 use crate::engine::{FJALL, REDB};
@@ -289,10 +290,11 @@ fn try_all(sample: &Sample, cases: Vec<(PathBuf, Damage)>) -> BTreeMap<&'static 
         Mutex::new(BTreeMap::<_, Vec<String>>::new()),
     );
     let work = || {
-        while let Some((name, damage)) = { cases.lock().map(|mut cases| cases.pop()) }.unwrap() {
+        let next_case = || cases.lock().pop();
+        while let Some((name, damage)) = next_case() {
             let outcome = sample.try_case(&name, &damage);
             let line = format!("{} {damage:?}: {outcome:?}", name.display());
-            let mut outcomes = outcomes.lock().unwrap();
+            let mut outcomes = outcomes.lock();
             outcomes
                 .entry(outcome.unwrap_or("wrong"))
                 .or_default()
@@ -300,7 +302,7 @@ fn try_all(sample: &Sample, cases: Vec<(PathBuf, Damage)>) -> BTreeMap<&'static 
         }
     };
     std::thread::scope(|scope| (0..THREADS).for_each(|_| drop(scope.spawn(work))));
-    let outcomes = outcomes.into_inner().unwrap();
+    let outcomes = outcomes.into_inner();
     let counts = BTreeMap::from_iter(outcomes.iter().map(|(kind, all)| (*kind, all.len())));
     println!("{}: {counts:?}", sample.engine.name);
     if let Some(wrong) = outcomes.get("wrong") {

@@ -9,7 +9,7 @@ use std::{
     ops::Range,
     panic::AssertUnwindSafe,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, atomic::Ordering::Relaxed},
+    sync::{Arc, atomic::Ordering::Relaxed},
     thread::JoinHandle,
     time::{Duration, Instant},
 };
@@ -18,6 +18,7 @@ use annulus_util::sync_directory;
 use bytes::Bytes;
 use fjall::{AbstractTree, Keyspace, SeqNo};
 use lsm_tree::{Table, TableId};
+use parking_lot::{Mutex, MutexGuard};
 use tracing::{error, info, warn};
 
 use super::{
@@ -28,10 +29,7 @@ use super::{
     salvage::{self, Reports, Salvage},
     shape::Shape,
 };
-use crate::{
-    engine::{EngineError, Result, Upkeep},
-    lock,
-};
+use crate::engine::{EngineError, Result, Upkeep};
 
 /// A purge of a smaller tree merges all tables, which needs no reopening. Flushes wait meanwhile.
 const MAX_MERGED_TREE_BYTES: u64 = 32 << 20;
@@ -225,7 +223,7 @@ impl Drop for Compactor {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     fn is_stopped(&self) -> bool {
@@ -430,7 +428,7 @@ impl Shared {
         let may_be_a_read = matches!(&failure, lsm_tree::Error::Io(error) if is_unreadable(error));
         let failure = error(failure);
         if may_be_a_read || matches!(failure, EngineError::Damaged(_)) {
-            let key = lock(&self.gauge.last_key).take();
+            let key = self.gauge.last_key.lock().take();
             let key = Bytes::copy_from_slice(key.as_deref().unwrap_or(&[0]));
             if self.salvage(&(key.clone()..key), true)? {
                 return Err(EngineError::Damaged(failure.to_string()));

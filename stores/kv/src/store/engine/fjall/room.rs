@@ -5,7 +5,7 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
@@ -17,11 +17,9 @@ use fjall::{
         CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
     },
 };
+use parking_lot::Mutex;
 
-use crate::{
-    lock,
-    store::file_system::{FileSystem, used_bytes},
-};
+use crate::store::file_system::{FileSystem, used_bytes};
 
 /// A merge measures the disk whenever it has written this many bytes.
 const MEASURE_BYTES: u64 = 1 << 20;
@@ -115,6 +113,9 @@ impl Gauge {
 
 struct Filters(Arc<Gauge>);
 
+// The engine requires it. The gauge's lock guards one value, which is replaced whole.
+impl std::panic::RefUnwindSafe for Filters {}
+
 impl Factory for Filters {
     fn name(&self) -> &str {
         "brake"
@@ -154,6 +155,6 @@ impl CompactionFilter for Filter {
 impl Drop for Filter {
     fn drop(&mut self) {
         self.gauge.merged.store(0, Relaxed);
-        *lock(&self.gauge.last_key) = self.last_key.take();
+        *self.gauge.last_key.lock() = self.last_key.take();
     }
 }

@@ -3,18 +3,16 @@
 use std::{
     ops::{Bound, Range},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 
 use bytes::Bytes;
 use fjall::SeqNo;
 use lsm_tree::{InternalValue, Table, UserKey, table::filter::standard_bloom::Builder};
+use parking_lot::Mutex;
 
 use super::{read_error, replacement::Draft};
-use crate::{
-    engine::{EngineError, Result, successor},
-    lock,
-};
+use crate::engine::{EngineError, Result, successor};
 
 /// One in this many keys is looked up, which reads every part of the table's filter.
 const FILTER_SAMPLE: usize = 256;
@@ -27,17 +25,17 @@ impl Reports {
     /// Passes on the result of a read of `keys`.
     pub fn note<T>(&self, keys: Range<&[u8]>, result: Result<T>) -> Result<T> {
         if let Err(EngineError::Damaged(_)) = result {
-            *lock(&self.0) = Some(keys.start.to_vec().into()..keys.end.to_vec().into());
+            *self.0.lock() = Some(keys.start.to_vec().into()..keys.end.to_vec().into());
         }
         result
     }
 
     pub fn is_empty(&self) -> bool {
-        lock(&self.0).is_none()
+        self.0.lock().is_none()
     }
 
     pub fn take(&self) -> Option<Range<Bytes>> {
-        lock(&self.0).take()
+        self.0.lock().take()
     }
 }
 
