@@ -171,7 +171,8 @@ impl Shared {
             self.renumber_damage(view, &mut record);
             record.unrepaired.slots.insert(slot);
             // During a conversion the view names no own handle, but the node still owns its slots.
-            let member = (view.lookup.as_ref()).and_then(|it| it.snapshot().member(&view.node));
+            let member =
+                (view.lookup.as_ref()).and_then(|lookup| lookup.snapshot().member(&view.node));
             let owns = member.is_some_and(|own| view.sets(slot).owner() == Some(own.handle));
             // If the owner alone acknowledges writes, no replica may take over or repair it.
             if owns && view.confirmations(slot) <= 1 {

@@ -219,7 +219,7 @@ impl Intake {
     pub(crate) fn changed_positions(&self) -> Option<Vec<Option<Position>>> {
         let mut state = self.state.lock();
         let changed = std::mem::take(&mut state.positions_changed);
-        changed.then(|| state.slots.iter().map(|one| one.through).collect())
+        changed.then(|| state.slots.iter().map(|staged| staged.through).collect())
     }
 
     /// Notes the epoch under which this node's streams are current (0 if they are not), and any error.

@@ -42,7 +42,7 @@ impl Detours {
             let all = self.all();
             let detour = all
                 .get(owner)
-                .filter(|one| one.since.elapsed() < DIRECT_RETRY_INTERVAL)?;
+                .filter(|detour| detour.since.elapsed() < DIRECT_RETRY_INTERVAL)?;
             detour.failed
         };
         let snapshot = view.lookup.as_ref()?.snapshot();

@@ -381,7 +381,8 @@ mod tests {
     async fn a_node_receives_at_most_sixteen_streams_by_default() {
         let throttles = Throttles::new(CopyLimits::default());
         let sources = (0..120).map(|n| NodeId::new(format!("n{n}").as_str()).unwrap());
-        let permits = sources.filter_map(|one| throttles.stream_permit_in(&one).now_or_never());
+        let permits =
+            sources.filter_map(|source| throttles.stream_permit_in(&source).now_or_never());
         let permits = Vec::from_iter(permits);
         assert_eq!(permits.len(), 16);
     }

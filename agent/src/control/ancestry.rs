@@ -17,9 +17,11 @@ impl Ancestry {
     /// The predecessors that `snapshot` names itself, and those in `listed`.
     pub(crate) fn of(snapshot: &Snapshot, listed: impl Iterator<Item = EpochRef>) -> Self {
         let generation = snapshot.generation;
-        let earlier =
-            listed.filter(|one| one.generation == generation && one.epoch < snapshot.epoch);
-        let mut checksums = BTreeMap::from_iter(earlier.map(|one| (one.epoch, one.checksum)));
+        let earlier = listed.filter(|ancestor| {
+            ancestor.generation == generation && ancestor.epoch < snapshot.epoch
+        });
+        let mut checksums =
+            BTreeMap::from_iter(earlier.map(|ancestor| (ancestor.epoch, ancestor.checksum)));
         if let Some(previous) = snapshot.epoch.0.checked_sub(1) {
             checksums.insert(Epoch(previous), snapshot.previous_checksum);
         }

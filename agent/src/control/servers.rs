@@ -93,7 +93,10 @@ impl Servers {
     pub(super) fn next(&mut self) -> Endpoint {
         if self.queue.is_empty() {
             let listed = &self.learned.endpoints;
-            let others = self.configured.iter().filter(|one| !listed.contains(one));
+            let others = self
+                .configured
+                .iter()
+                .filter(|endpoint| !listed.contains(endpoint));
             for mut group in [listed.clone(), others.cloned().collect()] {
                 fastrand::shuffle(&mut group);
                 self.queue.extend(group);
@@ -113,7 +116,7 @@ impl Servers {
         } else {
             // Try the listed servers for an extra round. That leaves time for an election before dialing
             // configured servers that may be gone, each of which costs a timeout.
-            first.retain(|one| one != last);
+            first.retain(|endpoint| endpoint != last);
             fastrand::shuffle(&mut first);
         }
         self.queue = first.into();

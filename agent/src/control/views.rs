@@ -214,7 +214,7 @@ impl Views {
         let Some(saved) = self
             .stored
             .take()
-            .map(|one| Arc::new(one.into_provisional()))
+            .map(|stored| Arc::new(stored.into_provisional()))
         else {
             return Ok(None);
         };

@@ -270,7 +270,8 @@ pub(crate) fn view(
         converted: Epoch(message.converted_epoch),
         begun_empty: Arc::new(begun_empty.collect()),
         marked_down: message.marked_down.as_slice().into(),
-        kept_generation: Some(Generation(message.kept_generation)).filter(|it| !it.is_zero()),
+        kept_generation: Some(Generation(message.kept_generation))
+            .filter(|generation| !generation.is_zero()),
         retained: Arc::new(retained),
         repartition: message
             .repartition
@@ -472,9 +473,9 @@ impl From<ReportData> for v1::Report {
             unreached: summary
                 .unreached
                 .into_iter()
-                .map(|one| v1::Unreached {
-                    node: one.node.into(),
-                    why: one.why,
+                .map(|peer| v1::Unreached {
+                    node: peer.node.into(),
+                    why: peer.why,
                 })
                 .collect(),
             moves: batches.moves.into_values().collect(),
@@ -594,7 +595,12 @@ mod tests {
         let made = read(&changes(), Some(&first)).unwrap();
         let expected = read(&whole(2), None).unwrap();
         assert_eq!(made.full(), expected.full());
-        let tables = |it: &Viewed| (it.view.reigns.to_vec(), it.view.last_changes.to_vec());
+        let tables = |viewed: &Viewed| {
+            (
+                viewed.view.reigns.to_vec(),
+                viewed.view.last_changes.to_vec(),
+            )
+        };
         assert_eq!(tables(&made), tables(&expected));
         assert_eq!(made.view.lookup.snapshot(), expected.view.lookup.snapshot());
     }

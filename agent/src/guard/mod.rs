@@ -735,11 +735,12 @@ impl EpochGuard {
             });
         }
         let owner = view.read_set(slot).into_iter().next();
-        if view.own.is_none() || owner.is_none_or(|one| one.node_id != stamp.node) {
+        if view.own.is_none() || owner.is_none_or(|member| member.node_id != stamp.node) {
             return Err(Refusal::NotMember { epoch, slot });
         }
         let sets = view.sets(slot);
-        if !(sets.old.iter().chain(sets.read_set().iter())).any(|one| Some(*one) == view.own) {
+        if !(sets.old.iter().chain(sets.read_set().iter())).any(|handle| Some(*handle) == view.own)
+        {
             return Err(Refusal::NoCopy { epoch, slot });
         }
         self.check_resumed(&view, slot)?;

@@ -139,7 +139,10 @@ pub(crate) fn written_slots(view: &NodeView) -> BTreeSet<Slot> {
     let mut slots = BTreeSet::new();
     if let (Some(lookup), Some(own)) = (&view.lookup, view.own) {
         let snapshot = lookup.snapshot();
-        let changes = snapshot.transition.iter().flat_map(|one| &one.target);
+        let changes = snapshot
+            .transition
+            .iter()
+            .flat_map(|transition| &transition.target);
         let incoming = changes.filter(|change| change.to.contains(&own));
         slots.extend(live_slots(snapshot, own));
         slots.extend(incoming.map(|change| change.slot));

@@ -134,8 +134,9 @@ impl MarkFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             found => {
                 let found = found.map_err(io_error("read", &path))?;
-                let read = found
-                    .and_then(|one| Some((serde_json::from_slice(&one.record).ok()?, one.disk)));
+                let read = found.and_then(|bytes| {
+                    Some((serde_json::from_slice(&bytes.record).ok()?, bytes.disk))
+                });
                 if read.is_none() {
                     warn!(path = %path.display(), "the marks are damaged; replicas will be verified");
                 }

@@ -620,7 +620,12 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<v1::ReadBatchRequest>,
     ) -> Result<Response<v1::ReadBatchResponse>, Status> {
-        for read in request.get_ref().reads.iter().flat_map(|one| &one.read) {
+        for read in request
+            .get_ref()
+            .reads
+            .iter()
+            .flat_map(|slot_read| &slot_read.read)
+        {
             sender::check(&self.shared, &request, batch::stamp(read))?;
         }
         self.serve_batch(request.into_inner())

@@ -57,7 +57,10 @@ impl Shared {
             let adopted = status.wait_for(|status| status.adopted >= sender.epoch);
             drop(tokio::time::timeout(OPEN_TIMEOUT, adopted).await);
         }
-        let intake = self.intake.load_full().filter(|one| one.session == session);
+        let intake = self
+            .intake
+            .load_full()
+            .filter(|intake| intake.session == session);
         let intake = intake.ok_or_else(|| {
             Status::failed_precondition(format!("repartition {session} is not open on this node"))
         })?;
@@ -69,7 +72,8 @@ impl Shared {
         if request.copy_bytes > 0 {
             _turn = Some(self.throttles.stream_permit_in(&sender.node).await);
             let zone = self.guard.view().other_zone(handle);
-            let counted = usize::try_from(request.copy_bytes).map_or(bytes, |one| one.min(bytes));
+            let counted =
+                usize::try_from(request.copy_bytes).map_or(bytes, |limit| limit.min(bytes));
             self.throttles.take_in(zone.as_ref(), counted).await;
         }
 

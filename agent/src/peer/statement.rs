@@ -48,7 +48,8 @@ pub(super) async fn state(
 async fn vouch(shared: &Arc<Shared>, offer: &dyn Offer, caller: &SourceStamp, mark: u64) -> bool {
     let (id, snapshot) = (offer.id(), offer.lookup().snapshot());
     let own = snapshot.member(&shared.config.node_id);
-    let peer = (snapshot.member(&caller.node)).filter(|one| one.incarnation == caller.incarnation);
+    let peer =
+        (snapshot.member(&caller.node)).filter(|member| member.incarnation == caller.incarnation);
     let (Some(own), Some(peer)) = (own, peer) else {
         return false;
     };

@@ -121,7 +121,7 @@ mod tests {
         load.add(Slot(9), 100);
         load.add_fixed(100);
         load.limit_to(8);
-        let counts = |one, two| vec![(Slot(1), one), (Slot(2), two)];
+        let counts = |first, two| vec![(Slot(1), first), (Slot(2), two)];
         assert_eq!(load.request_counts(), (1_000, counts(600, 200)));
         load.add_requests(10, Duration::ZERO);
         assert_eq!(load.request_counts(), (10, counts(6, 2)));

@@ -272,7 +272,8 @@ mod tests {
         let owner = some(5_000);
         let mut held = owner.clone();
         held.retain(|record| record.key != "17");
-        let position = |held: &[Record], key: &str| held.iter().position(|one| one.key == key);
+        let position =
+            |held: &[Record], key: &str| held.iter().position(|record| record.key == key);
         let at = position(&held, "18").unwrap();
         held[at].value = Some(Bytes::from_static(b"w"));
         let at = position(&held, "19").unwrap();

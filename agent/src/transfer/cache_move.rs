@@ -71,7 +71,7 @@ async fn catch_up_all(
     changed: &BTreeSet<Slot>,
 ) -> Result<(), StoreError> {
     let mut replicas = shared.store.call(|store| store.holdings()).await?;
-    replicas.retain(|one| changed.contains(&one.slot) && is_due(view, one));
+    replicas.retain(|holding| changed.contains(&holding.slot) && is_due(view, holding));
     let deadline = Instant::now() + TIMEOUT;
     let one = |replica: Holding| async move {
         let is_current = timeout_at(deadline, Box::pin(catch_up(shared, view, replica))).await;

@@ -92,8 +92,8 @@ enum Next {
 /// copies would then only delay the switch.
 fn leaves_while_down(view: &NodeView, slot: Slot) -> bool {
     let owner = (view.sets(slot).owner()).and_then(|owner| view.lookup.as_ref()?.member(owner));
-    owner.is_some_and(|one| {
-        one.state == MemberState::Draining && one.availability == Availability::Down
+    owner.is_some_and(|member| {
+        member.state == MemberState::Draining && member.availability == Availability::Down
     })
 }
 
@@ -111,7 +111,7 @@ impl IncomingReplica {
         // The copy's cut is not persisted. After a restart, report the watermark, which is no older.
         let copied = holding
             .filter(|holding| holding.complete)
-            .and_then(|one| one.watermark);
+            .and_then(|holding| holding.watermark);
         shared.metrics.ranges_left.inc_by(i64::from(!complete));
         shared.board.update_replica(session, slot, |progress| {
             progress.attempt = attempt;

@@ -111,7 +111,7 @@ async fn follow_views(shared: &Arc<Shared>) {
 
 pub(super) fn is_down(view: &NodeView, node: &NodeId) -> bool {
     let member = (view.lookup.as_ref()).and_then(|lookup| lookup.snapshot().member(node));
-    member.is_none_or(|one| one.availability == Availability::Down)
+    member.is_none_or(|member| member.availability == Availability::Down)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -201,7 +201,7 @@ impl Heir<'_> {
         };
         // Writes may be in flight if the slot has just gained replicas, so read the watermark after theirs.
         let held = self.held().await?;
-        let newest = survey.filled.iter().map(|one| one.held).max();
+        let newest = survey.filled.iter().map(|replica| replica.held).max();
         // If the directory was restored, an absent replica may hold the next positions, even of a term that
         // this store has yet to begin.
         let may_be_old = self.is_starting && survey.has_absent;
@@ -209,7 +209,7 @@ impl Heir<'_> {
             return Ok(Some(Outcome::Complete));
         }
         // The replica with the highest floor comes last, and removes the keys whose deletion the others missed.
-        survey.filled.sort_by_key(|one| one.floor);
+        survey.filled.sort_by_key(|replica| replica.floor);
         let is_warm = survey.is_complete && self.merge(view, &survey.filled, held).await?;
         let written = held
             .max(newest)
@@ -222,7 +222,7 @@ impl Heir<'_> {
             Position::new(term, gaps * POSITION_GAP)
         };
         let collected = if is_warm {
-            survey.filled.last().and_then(|one| one.floor)
+            survey.filled.last().and_then(|replica| replica.floor)
         } else {
             shared
                 .store

@@ -187,7 +187,7 @@ async fn ask_replicas(
         };
         let done = response
             .await
-            .map(|one| one.into_inner().slots)
+            .map(|reply| reply.into_inner().slots)
             .unwrap_or_default();
         Vec::from_iter(slots.into_iter().filter(|slot| !done.contains(&slot.0)))
     };

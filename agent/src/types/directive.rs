@@ -65,6 +65,6 @@ impl Directive {
     /// The other replicas of `slot` that are not declared dead, and so may still respond.
     pub(crate) fn living_peers(&self, view: &NodeView, slot: Slot) -> impl Iterator<Item = Handle> {
         let replicas = view.sets(slot).read_set().iter().copied();
-        replicas.filter(|one| Some(*one) != view.own && !self.dead.contains(one))
+        replicas.filter(|handle| Some(*handle) != view.own && !self.dead.contains(handle))
     }
 }

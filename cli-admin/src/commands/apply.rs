@@ -425,7 +425,11 @@ fn unknown_ring(name: &RingName, doubt: &str) -> Failure {
 fn unconfirmed<'a>(args: &ApplyArgs, difference: &'a Difference) -> Vec<&'a str> {
     let vacated = difference.vacated.iter().map(String::as_str);
     vacated
-        .filter(|node| args.allow_drain.iter().all(|one| one.as_str() != *node))
+        .filter(|node| {
+            args.allow_drain
+                .iter()
+                .all(|allowed| allowed.as_str() != *node)
+        })
         .collect()
 }
 

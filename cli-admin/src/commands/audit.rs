@@ -55,7 +55,7 @@ pub async fn run(global: &Global, args: &AuditArgs) -> Result {
         ring: args
             .ring
             .as_ref()
-            .map_or(String::new(), |it| it.to_string()),
+            .map_or(String::new(), |ring| ring.to_string()),
         mode: read_mode(args.local).into(),
         actor: args.actor.clone().unwrap_or_default(),
         since_ms: args

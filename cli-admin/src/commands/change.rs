@@ -138,8 +138,8 @@ async fn fetch(admin: &AdminClient, ring: &RingName, id: u64, read: Read) -> Res
             format!("change {id} is unknown; `annulus change list {ring}` lists the changes"),
         )
     })?;
-    let transition =
-        (view.transition).filter(|one| change.state == ChangeState::Running && !one.balances);
+    let transition = (view.transition)
+        .filter(|transition| change.state == ChangeState::Running && !transition.balances);
     Ok(Shown {
         ring: view.ring,
         change,

@@ -225,7 +225,7 @@ fn is_declared_dead(ring: &RingView, node: &NodeView) -> bool {
 fn conditions(ring: &RingView) -> impl Iterator<Item = (Code, &ConditionView)> {
     ring.conditions
         .iter()
-        .filter_map(|one| Some((one.code()?, one)))
+        .filter_map(|condition| Some((condition.code()?, condition)))
 }
 
 fn ring_name(ring: &RingView) -> Result<RingName, AdminError> {

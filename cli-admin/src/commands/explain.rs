@@ -372,7 +372,10 @@ struct Moves {
 
 impl ChangeExplanation {
     fn new(ring: &str, mut answer: v1::ExplainChangeResponse) -> Self {
-        let waits = answer.running.iter_mut().flat_map(|it| &mut it.waiting_for);
+        let waits = answer
+            .running
+            .iter_mut()
+            .flat_map(|running| &mut running.waiting_for);
         let reason = answer.change.iter_mut().map(|change| &mut change.reason);
         hints::fill_all(waits.chain(reason).chain(&mut answer.waiting_for), ring);
         let wide = |ids: Vec<u64>| ids.into_iter().map(Wide).collect();

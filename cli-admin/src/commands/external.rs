@@ -136,23 +136,23 @@ async fn wait_for_end(
 /// The drain that follows the aborted change `join`. The leader may have refused that drain already.
 fn drain_of_joiner(view: &RingView, join: u64) -> Option<&ChangeView> {
     let joiner = view.change(join)?.joiner()?;
-    let later = view.changes.iter().filter(|one| one.id.0 > join);
+    let later = view.changes.iter().filter(|change| change.id.0 > join);
     later
-        .filter(|one| one.kind == ChangeKind::Drain && one.node == joiner)
-        .max_by_key(|one| (one.is_open(), one.id.0))
+        .filter(|change| change.kind == ChangeKind::Drain && change.node == joiner)
+        .max_by_key(|change| (change.is_open(), change.id.0))
 }
 
 /// Fails if `drain` ended without taking back the slots that the aborted change `join` had switched.
 fn check_drained(view: &RingView, join: u64, drain: u64) -> Result {
     let Some(drain) = view
         .change(drain)
-        .filter(|one| one.state != ChangeState::Done)
+        .filter(|change| change.state != ChangeState::Done)
     else {
         return Ok(());
     };
     let (ring, name) = (&view.ring, &drain.node);
     let mut nodes = view.nodes.iter();
-    let Some(node) = nodes.find(|one| one.node == *name && one.replica_ranges > 0) else {
+    let Some(node) = nodes.find(|member| member.node == *name && member.replica_ranges > 0) else {
         return Ok(());
     };
     let message = format!(

@@ -77,7 +77,9 @@ pub async fn disconnected_notes(
         return Vec::new();
     };
     let note = |node: &NodeId| {
-        let known = status.node(node).filter(|it| it.linked == Some(false))?;
+        let known = status
+            .node(node)
+            .filter(|known| known.linked == Some(false))?;
         let heard = known.heard();
         Some(format!(
             "{node} is not connected (last heartbeat: {heard}); the change waits until its \

@@ -133,11 +133,18 @@ impl Slow {
 impl Adopted {
     /// Combines the response or error of each endpoint.
     pub fn new(ring: String, responses: Vec<(String, Result<v1::Adoption, String>)>) -> Self {
-        let known = || responses.iter().filter_map(|(_, one)| one.as_ref().ok());
-        let epoch = known().map(|one| one.epoch).max().unwrap_or_default();
+        let known = || {
+            responses
+                .iter()
+                .filter_map(|(_, response)| response.as_ref().ok())
+        };
+        let epoch = known()
+            .map(|adoption| adoption.epoch)
+            .max()
+            .unwrap_or_default();
         let mut slowest: Vec<Slow> = Vec::new();
         for (server, one) in &responses {
-            let watchers = one.iter().flat_map(|one| &one.slowest);
+            let watchers = one.iter().flat_map(|adoption| &adoption.slowest);
             let behind = watchers.filter(|watcher| watcher.applied < epoch);
             slowest.extend(behind.map(|watcher| Slow {
                 name: watcher.name.clone(),
@@ -151,8 +158,8 @@ impl Adopted {
         }
         slowest.sort_by_key(|slow| (slow.applied, slow.address.clone()));
         slowest.truncate(SLOWEST);
-        let forks = responses.iter().filter_map(|(server, one)| {
-            let fork = one.as_ref().ok()?.fork.as_ref()?;
+        let forks = responses.iter().filter_map(|(server, response)| {
+            let fork = response.as_ref().ok()?.fork.as_ref()?;
             Some(Forked {
                 name: fork.name.clone(),
                 address: fork.address.clone(),
@@ -163,24 +170,30 @@ impl Adopted {
         });
         let forks = forks.collect();
         // If a server's newest reported epoch is older, none of its watchers is current.
-        let adopted = |one: &v1::Adoption| if one.epoch == epoch { one.adopted } else { 0 };
-        let (watchers, all) = known().fold((0, 0), |(watchers, all), one| {
-            (watchers + one.watchers, all + adopted(one))
+        let adopted = |adoption: &v1::Adoption| {
+            if adoption.epoch == epoch {
+                adoption.adopted
+            } else {
+                0
+            }
+        };
+        let (watchers, all) = known().fold((0, 0), |(watchers, all), adoption| {
+            (watchers + adoption.watchers, all + adopted(adoption))
         });
-        let at_server = |(endpoint, one): (String, Result<v1::Adoption, String>)| {
-            let (one, trouble) = match one {
-                Ok(one) => (one, None),
+        let at_server = |(endpoint, response): (String, Result<v1::Adoption, String>)| {
+            let (response, trouble) = match response {
+                Ok(response) => (response, None),
                 Err(trouble) => (v1::Adoption::default(), Some(trouble)),
             };
-            let after = |ms: Option<u64>| ms.filter(|_| one.epoch == epoch).map(Wide);
+            let after = |ms: Option<u64>| ms.filter(|_| response.epoch == epoch).map(Wide);
             AtServer {
                 endpoint,
                 trouble,
-                watchers: one.watchers,
-                adopted: adopted(&one),
-                after_50_ms: after(one.after_50_ms),
-                after_99_ms: after(one.after_99_ms),
-                after_100_ms: after(one.after_100_ms),
+                watchers: response.watchers,
+                adopted: adopted(&response),
+                after_50_ms: after(response.after_50_ms),
+                after_99_ms: after(response.after_99_ms),
+                after_100_ms: after(response.after_100_ms),
             }
         };
         Self {

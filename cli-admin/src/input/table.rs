@@ -35,7 +35,7 @@ impl Row {
     pub fn names(&self) -> Vec<String> {
         let name = |cell: &String| {
             cell.to_lowercase()
-                .replace(|it: char| !it.is_alphanumeric(), "")
+                .replace(|character: char| !character.is_alphanumeric(), "")
         };
         self.cells.iter().map(name).collect()
     }

@@ -76,7 +76,7 @@ impl From<v1::RingStatus> for RingView {
         let waits = ring
             .transition
             .iter_mut()
-            .flat_map(|it| &mut it.waiting_for);
+            .flat_map(|transition| &mut transition.waiting_for);
         let reasons = ring.changes.iter_mut().map(|change| &mut change.reason);
         hints::fill_all(waits.chain(reasons).chain(&mut ring.warnings), &ring.ring);
         let is_waiting = health::is_waiting(&ring);
@@ -132,9 +132,9 @@ impl From<v1::RingStatus> for RingView {
             kind: ring.kind,
             exclusive: ring.exclusive,
             external: ring.external.map(Into::into),
-            warm_up: ring.warm_up.map(|one| WarmUpView {
-                limit_ms: one.limit_ms.into(),
-                hit_ratio_permille: one.hit_ratio_permille,
+            warm_up: ring.warm_up.map(|warm_up| WarmUpView {
+                limit_ms: warm_up.limit_ms.into(),
+                hit_ratio_permille: warm_up.hit_ratio_permille,
             }),
             serve_when_isolated: ring.serve_when_isolated,
             safety_window_ms: ring.safety_window_ms.map(Into::into),

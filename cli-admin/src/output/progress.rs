@@ -143,7 +143,7 @@ async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Resul
             status
                 .nodes
                 .iter()
-                .all(|one| one.node != view.node || !one.member)
+                .all(|known| known.node != view.node || !known.member)
         };
         if view.kind == ChangeKind::Remove && view.state == ChangeState::Refused && has_left() {
             return Ok(());
@@ -158,8 +158,9 @@ async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Resul
 /// How those of `changes` that are done fell short, such as by leaving a cache cold.
 pub fn shortfalls(ring: &RingView, changes: &[u64]) -> Vec<String> {
     let changes = changes.iter().filter_map(|id| ring.change(*id));
-    let short = changes.filter(|one| one.state == ChangeState::Done && !one.reason.is_empty());
-    let mut reasons = Vec::from_iter(short.map(|one| one.reason.clone()));
+    let short =
+        changes.filter(|change| change.state == ChangeState::Done && !change.reason.is_empty());
+    let mut reasons = Vec::from_iter(short.map(|change| change.reason.clone()));
     reasons.dedup();
     reasons
 }
@@ -170,12 +171,14 @@ fn ring_is_gone(error: &AdminError) -> bool {
 
 /// The failure of those of `changes` that the leader has aborted, if there are any.
 pub fn aborted_by_leader(changes: &[&ChangeView], ring: &RingName) -> Option<Failure> {
-    let first = changes.iter().find(|one| one.accept_command.is_some())?;
+    let first = changes
+        .iter()
+        .find(|change| change.accept_command.is_some())?;
     let (id, sentence, reason) = (first.id, first.sentence(), &first.reason);
     let commands = Vec::from_iter(
         changes
             .iter()
-            .filter_map(|one| one.accept_command.as_deref()),
+            .filter_map(|change| change.accept_command.as_deref()),
     );
     Some(Failure::failed(
         format!("change {id}, {sentence}, was aborted: {reason}"),
@@ -244,11 +247,11 @@ impl Meter {
                 message.push_str(&ring.chain_suffix());
                 // Between two transitions, the last warning says what delays the next one.
                 let delays_nothing = |warning: &String| {
-                    (ring.conditions.iter()).any(|one| {
+                    (ring.conditions.iter()).any(|condition| {
                         matches!(
-                            one.code(),
+                            condition.code(),
                             Some(Code::DrainedNodeDown | Code::NodeAutoRemoved)
-                        ) && one.message == *warning
+                        ) && condition.message == *warning
                     })
                 };
                 let last = ring
@@ -327,7 +330,11 @@ impl Drop for Meter {
 
 /// Restores the words "waiting for", which the view strips from the blockers that begin with them.
 fn whole_sentence(ring: &RingView, blocker: &str) -> String {
-    if ring.conditions.iter().any(|one| one.message == blocker) {
+    if ring
+        .conditions
+        .iter()
+        .any(|condition| condition.message == blocker)
+    {
         blocker.to_owned()
     } else {
         format!("waiting for {blocker}")

@@ -183,7 +183,7 @@ pub async fn connect(global: &Global, ring: &str, name: &str) -> Result<KvClient
     let source = client
         .status()
         .endpoint
-        .map(|one| global.at(vec![one.to_string()], global.timeout));
+        .map(|endpoint| global.at(vec![endpoint.to_string()], global.timeout));
     if let Some(source) = source
         && is_external(&source, client.ring()).await
     {

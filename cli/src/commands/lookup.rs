@@ -136,7 +136,11 @@ impl Render for Found {
         writeln!(out, "epoch  {}", self.epoch)?;
         writeln!(out)?;
         let mut header = vec!["NODE", "ZONE", "ENDPOINT", "STATE", "ROLE"];
-        if self.replicas.iter().any(|it| it.service.is_some()) {
+        if self
+            .replicas
+            .iter()
+            .any(|replica| replica.service.is_some())
+        {
             header.push("SERVICE");
         }
         let mut table = render::columns(&header);

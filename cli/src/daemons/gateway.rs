@@ -158,7 +158,7 @@ pub async fn run(global: &Global, args: GatewayArgs) -> Result {
     let config = settings(
         &daemon,
         args,
-        std::env::var_os(PASSWORD_VARIABLE).map(|it| it.into_encoded_bytes()),
+        std::env::var_os(PASSWORD_VARIABLE).map(|password| password.into_encoded_bytes()),
     )?;
     let metrics = match daemon.metrics {
         Some(address) => Some(super::bind(daemon.allow("--metrics", address)?).await?),
@@ -254,7 +254,7 @@ fn settings(
     config.timeout = args.request_timeout.unwrap_or(config.timeout);
     config.max_clients = args
         .max_clients
-        .map_or(config.max_clients, |it| it.get() as usize);
+        .map_or(config.max_clients, |limit| limit.get() as usize);
     config.max_message = args.max_message.unwrap_or(config.max_message);
     config.max_buffers = args
         .max_buffers

@@ -280,7 +280,7 @@ impl Render for Report {
             self.backlog,
             self.deadline_error_ms,
         ]
-        .map(|it| grouped(it.0));
+        .map(|number| grouped(number.0));
         writeln!(
             out,
             "{copied} copies, {deleted} deleted, backlog {backlog}; keys expire at most {late} ms late"

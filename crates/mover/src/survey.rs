@@ -98,8 +98,8 @@ impl Surveys {
 
 impl Store {
     fn as_member(&self, task: &Task) -> Member {
-        let known = task.members.iter().find(|one| one.node == self.node);
-        let zone = self.zone.as_ref().or(known.map(|one| &one.zone));
+        let known = task.members.iter().find(|member| member.node == self.node);
+        let zone = self.zone.as_ref().or(known.map(|member| &member.zone));
         Member {
             node: self.node.clone(),
             address: self.address.clone(),

@@ -113,7 +113,8 @@ fn next_check(expiry: &Expiry, now: SystemTime) -> Duration {
 /// Whether the certificate in `global` is that of `node`, which the ring may allow to join and drain it.
 pub fn is_node_certificate(global: &Global, node: &NodeId) -> Result<bool> {
     let identity = global.tls.load(None)?.map(|tls| tls.identity());
-    Ok(identity.is_some_and(|one| one.role() == Role::Node && one.name() == node.as_str()))
+    Ok(identity
+        .is_some_and(|identity| identity.role() == Role::Node && identity.name() == node.as_str()))
 }
 
 /// Fails if the certificate in `global` cannot join or drain `node`, whatever the ring allows.
@@ -292,13 +293,17 @@ impl Joiner {
 }
 
 fn next_step(ring: &v1::RingStatus, node: &str, incarnation: u64, followed: Option<u64>) -> Step {
-    let followed = ring.changes.iter().find(|one| Some(one.id) == followed);
+    let followed = ring
+        .changes
+        .iter()
+        .find(|change| Some(change.id) == followed);
     match followed.map(v1::ChangeStatus::state) {
         Some(ChangeState::Done) => return Step::End("the join is done"),
         Some(ChangeState::Aborted) => return Step::End("the join was aborted"),
         _ => {}
     }
-    let is_own = |one: &&v1::NodeStatus| one.node_id == node && one.incarnation == incarnation;
+    let is_own =
+        |known: &&v1::NodeStatus| known.node_id == node && known.incarnation == incarnation;
     let Some(own) = ring.nodes.iter().find(is_own) else {
         return Step::Wait;
     };
@@ -310,12 +315,12 @@ fn next_step(ring: &v1::RingStatus, node: &str, incarnation: u64, followed: Opti
 
 /// The open change that makes `node` a member.
 pub fn open_join(ring: &v1::RingStatus, node: &str) -> Option<u64> {
-    let open = ring.changes.iter().find(|one| {
-        let joins = (ChangeKind::of(&one.kind) == ChangeKind::Join && one.node == node)
-            || one.replacement.as_deref() == Some(node);
-        joins && matches!(one.state(), ChangeState::Queued | ChangeState::Running)
+    let open = ring.changes.iter().find(|change| {
+        let joins = (ChangeKind::of(&change.kind) == ChangeKind::Join && change.node == node)
+            || change.replacement.as_deref() == Some(node);
+        joins && matches!(change.state(), ChangeState::Queued | ChangeState::Running)
     });
-    open.map(|one| one.id)
+    open.map(|change| change.id)
 }
 
 #[cfg(test)]

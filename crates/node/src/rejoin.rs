@@ -31,7 +31,7 @@ impl LastJoin {
     }
 
     pub fn was_aborted(&self, ring: &v1::RingStatus) -> bool {
-        let is_aborted = |one: &v1::ChangeStatus| one.state() == ChangeState::Aborted;
+        let is_aborted = |change: &v1::ChangeStatus| change.state() == ChangeState::Aborted;
         self.read() == ABORTED || self.find(ring).is_some_and(is_aborted)
     }
 
@@ -41,7 +41,7 @@ impl LastJoin {
 
     fn find<'a>(&self, ring: &'a v1::RingStatus) -> Option<&'a v1::ChangeStatus> {
         let id: u64 = self.read().parse().ok()?;
-        ring.changes.iter().find(|one| one.id == id)
+        ring.changes.iter().find(|change| change.id == id)
     }
 
     fn set(&self, text: &str) {
@@ -71,10 +71,10 @@ enum Step {
 
 /// The last completed change that took `node` in or out.
 pub fn last_done<'a>(ring: &'a v1::RingStatus, node: &str) -> Option<&'a v1::ChangeStatus> {
-    ring.changes.iter().rfind(|one| {
-        let is_named = one.node == node || one.replacement.as_deref() == Some(node);
+    ring.changes.iter().rfind(|change| {
+        let is_named = change.node == node || change.replacement.as_deref() == Some(node);
         let kinds = ["join", "drain", "remove", "replace"];
-        is_named && kinds.contains(&one.kind.as_str()) && one.state() == ChangeState::Done
+        is_named && kinds.contains(&change.kind.as_str()) && change.state() == ChangeState::Done
     })
 }
 
@@ -92,7 +92,7 @@ fn has_lost_entries(ring: &v1::RingStatus, node: &str) -> bool {
 }
 
 fn next_step(ring: &v1::RingStatus, node: &str, status: &AgentStatus, aborted: bool) -> Step {
-    let Some(listed) = ring.nodes.iter().find(|one| one.node_id == node) else {
+    let Some(listed) = ring.nodes.iter().find(|known| known.node_id == node) else {
         return match last_done(ring, node) {
             // After an aborted join, the agent registers again by itself.
             _ if status.refused.is_none() => Step::Wait,
@@ -115,7 +115,7 @@ async fn explain_removal(status: impl Fn() -> AgentStatus) {
     // The refusal begins with the name of its reason.
     while !status()
         .refused
-        .is_some_and(|it| it.starts_with("RemovedIncarnation:"))
+        .is_some_and(|reason| reason.starts_with("RemovedIncarnation:"))
     {
         tokio::time::sleep(STATUS_INTERVAL).await;
     }

@@ -214,7 +214,8 @@ impl Hub {
                 since: Instant::now(),
                 full: OnceLock::new(),
                 servers: Mutex::default(),
-                decoded: decoded.map_or_else(OnceLock::new, |it| OnceLock::from(Some(it))),
+                decoded: decoded
+                    .map_or_else(OnceLock::new, |snapshot| OnceLock::from(Some(snapshot))),
                 before,
                 deltas: Deltas::default(),
                 compiled: OnceCell::new(),

@@ -114,7 +114,7 @@ impl<S: Source> Watch<S> {
                 let all = readers
                     .into_iter()
                     .chain(last)
-                    .map(|it| Box::pin(it.frames()));
+                    .map(|reader| Box::pin(reader.frames()));
                 Box::pin(stream::select_all(all))
             }
         };
@@ -261,7 +261,11 @@ struct ReaderOptions {
 fn accepts_gzip(metadata: &tonic::metadata::MetadataMap) -> bool {
     let accepted = metadata.get("grpc-accept-encoding");
     let accepted = accepted.and_then(|value| value.to_str().ok());
-    accepted.is_some_and(|accepted| accepted.split(',').any(|one| one.trim() == "gzip"))
+    accepted.is_some_and(|accepted| {
+        accepted
+            .split(',')
+            .any(|encoding| encoding.trim() == "gzip")
+    })
 }
 
 /// The state of one ring on one stream.

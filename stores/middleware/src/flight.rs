@@ -89,7 +89,10 @@ impl Flights {
     /// Signals each, and closes those that have a grace without waiting for it.
     pub(super) fn cut_off(&mut self) {
         self.signal();
-        let closable = self.running.values().filter(|one| one.grace.is_some());
+        let closable = self
+            .running
+            .values()
+            .filter(|request| request.grace.is_some());
         closable.for_each(|flight| flight.raise(Stage::Closed));
     }
 
@@ -101,7 +104,7 @@ impl Flights {
         overdue.for_each(|flight| flight.raise(Stage::Closed));
         self.running
             .values()
-            .filter_map(|one| one.time_left(stop, now))
+            .filter_map(|request| request.time_left(stop, now))
             .min()
     }
 

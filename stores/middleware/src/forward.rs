@@ -95,8 +95,8 @@ fn append_caller(head: &mut Parts) -> http::Result<()> {
     let axum = head.extensions.get::<ConnectInfo<SocketAddr>>();
     let tonic = || head.extensions.get::<TcpConnectInfo>()?.remote_addr();
     let address = axum.map(|info| info.0).or_else(tonic);
-    let address = address.map(|one| one.ip().to_canonical());
-    let plain = address.map_or_else(|| "unknown".to_owned(), |one| one.to_string());
+    let address = address.map(|peer| peer.ip().to_canonical());
+    let plain = address.map_or_else(|| "unknown".to_owned(), |ip| ip.to_string());
     let node = match address {
         Some(IpAddr::V6(_)) => format!("for=\"[{plain}]\""),
         _ => format!("for={plain}"),
@@ -145,10 +145,10 @@ impl Forwarder {
     pub(super) fn see_routes(&self, last: &Routes, next: &Routes) {
         let marked = next
             .down_services()
-            .filter(|one| last.is_down(one) != Some(true));
+            .filter(|service| last.is_down(service) != Some(true));
         let removed = last
             .down_services()
-            .filter(|one| next.is_down(one).is_none());
+            .filter(|service| next.is_down(service).is_none());
         for owner in marked.chain(removed) {
             drop(self.failed.send(owner.clone()));
         }

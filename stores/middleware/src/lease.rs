@@ -44,7 +44,7 @@ impl<S: State> Ownership<S> {
         }
         table.last_lease_call = Some(now());
         if let Some(drained) =
-            (lease.drain.as_ref()).filter(|one| one.instance == self.inner.instance)
+            (lease.drain.as_ref()).filter(|drain| drain.instance == self.inner.instance)
         {
             table.drained = Some(drained.clone());
         }

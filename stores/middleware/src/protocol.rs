@@ -238,7 +238,10 @@ impl Routes {
 
     /// Whether the member at this address is marked down. `None` if there is no such member.
     pub(crate) fn is_down(&self, service: &Endpoint) -> Option<bool> {
-        let index = self.nodes.iter().position(|one| one.service == *service)?;
+        let index = self
+            .nodes
+            .iter()
+            .position(|node| node.service == *service)?;
         Some(self.down.iter().any(|down| usize::from(*down) == index))
     }
 }

@@ -20,7 +20,8 @@ pub(super) enum Protocol {
 impl Protocol {
     pub(super) fn of(head: &Parts) -> Self {
         let content_type = head.headers.get(CONTENT_TYPE);
-        let suffix = content_type.and_then(|it| it.as_bytes().strip_prefix(b"application/grpc"));
+        let suffix =
+            content_type.and_then(|value| value.as_bytes().strip_prefix(b"application/grpc"));
         match suffix {
             Some([] | [b'+' | b';', ..]) => Self::Grpc,
             _ => Self::Http,

@@ -78,7 +78,11 @@ impl<S: State> Ownership<S> {
 
 fn outcome(table: &Table, is_late: bool) -> Option<Result<(), Error>> {
     let is_silent = (table.last_lease_call).is_none_or(|at| now() >= at + SIDECAR_SILENCE);
-    let error = match table.drained.as_ref().map(|one| one.error.as_deref()) {
+    let error = match table
+        .drained
+        .as_ref()
+        .map(|drained| drained.error.as_deref())
+    {
         Some(None) => return Some(Ok(())),
         Some(error) => error,
         None if is_silent => {

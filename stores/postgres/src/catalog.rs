@@ -272,8 +272,9 @@ impl Table {
 
     /// An expression for the bytes that a row takes, without its indexes. It reads no out-of-line value.
     pub fn row_bytes_sql(&self) -> String {
-        let stored = self.columns.iter().filter(|it| !it.generated);
-        let sizes = stored.map(|it| format!(" + coalesce(pg_column_size({}), 0)", ident(&it.name)));
+        let stored = self.columns.iter().filter(|column| !column.generated);
+        let sizes =
+            stored.map(|column| format!(" + coalesce(pg_column_size({}), 0)", ident(&column.name)));
         format!("{ROW_HEADER_BYTES}::bigint{}", String::from_iter(sizes))
     }
 

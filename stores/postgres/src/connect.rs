@@ -203,9 +203,9 @@ async fn open(config: &TablesFile, address: &str) -> Result<Connection, Error> {
 
 /// Whether the handshake failed, or the server's rules may accept only a plain connection.
 fn may_be_due_to_tls(error: &tokio_postgres::Error) -> bool {
-    let is_closed = io_error(error).is_some_and(|it| {
+    let is_closed = io_error(error).is_some_and(|cause| {
         matches!(
-            it.kind(),
+            cause.kind(),
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
         )
     });
@@ -220,7 +220,7 @@ fn io_error(error: &tokio_postgres::Error) -> Option<&io::Error> {
 
 fn is_tls_error(error: &tokio_postgres::Error) -> bool {
     let cause = io_error(error).and_then(io::Error::get_ref);
-    cause.is_some_and(|it| it.is::<rustls::Error>())
+    cause.is_some_and(|cause| cause.is::<rustls::Error>())
 }
 
 async fn login(config: &TablesFile, address: &str) -> Result<tokio_postgres::Config, Error> {

@@ -104,7 +104,9 @@ pub(crate) async fn about_guard(
     notices.extend(privileges.iter().map(Problem::sentence));
     let stopped = db.query_typed(STOPPED_SUBSCRIPTIONS, &[]).await;
     for row in stopped.at(db.address())? {
-        if (config.shared.iter()).any(|it| row.get::<_, Vec<&str>>(1).contains(&&*it.publication)) {
+        if (config.shared.iter())
+            .any(|table| row.get::<_, Vec<&str>>(1).contains(&&*table.publication))
+        {
             notices.push(format!(
                 "subscription {} is not running, so the shared tables fall behind: the server's log has the cause",
                 row.get::<_, &str>(0)
@@ -123,7 +125,11 @@ pub(crate) async fn about_guard(
         }
     }
     let access = log_access(db, config).await?;
-    notices.extend(access.iter().map(|it| format!("{}: {INSTALL}", it.message)));
+    notices.extend(
+        access
+            .iter()
+            .map(|problem| format!("{}: {INSTALL}", problem.message)),
+    );
     Ok(notices)
 }
 

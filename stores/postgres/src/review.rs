@@ -104,7 +104,10 @@ impl Review {
 
     /// Every problem. Those with SQL come first, in the order in which to run it.
     pub fn problems(&self) -> Vec<Problem> {
-        self.sections().into_iter().flat_map(|it| it.1).collect()
+        self.sections()
+            .into_iter()
+            .flat_map(|section| section.1)
+            .collect()
     }
 
     /// Whether [`Self::script`] leaves a problem open.
@@ -119,7 +122,7 @@ impl Review {
 
     fn repairs(&self, blocks_writes: bool) -> impl Iterator<Item = &Repair> {
         let repairs = self.repairs.iter();
-        repairs.filter(move |it| it.blocks_writes == blocks_writes)
+        repairs.filter(move |repair| repair.blocks_writes == blocks_writes)
     }
 
     fn sections(&self) -> [(&str, Vec<Problem>); 3] {
@@ -198,7 +201,9 @@ impl fmt::Display for Review {
             if !problems.is_empty() {
                 write!(f, "\n\n{title} ({}):", problems.len())?;
             }
-            problems.iter().try_for_each(|it| write!(f, "\n{it}"))?;
+            problems
+                .iter()
+                .try_for_each(|problem| write!(f, "\n{problem}"))?;
         }
         writeln!(f)
     }

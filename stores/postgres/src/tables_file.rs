@@ -109,7 +109,7 @@ impl TryFrom<String> for MaxPause {
     fn try_from(text: String) -> Result<Self, Self::Error> {
         let pause = humantime::parse_duration(&text)
             .ok()
-            .filter(|it| MAX_PAUSES.contains(it));
+            .filter(|pause| MAX_PAUSES.contains(pause));
         pause
             .map(Self)
             .ok_or("expected a time from \"100ms\" to \"60s\"")
@@ -178,7 +178,7 @@ impl TablesFile {
             allow_consumers: newer.allow_consumers,
             allow_differences: newer.allow_differences,
             undecided: newer.undecided,
-            max_pause: newer.max_pause.map_or(DEFAULT_MAX_PAUSE, |it| it.0),
+            max_pause: newer.max_pause.map_or(DEFAULT_MAX_PAUSE, |pause| pause.0),
             capacity: newer.capacity,
             capacities: newer.capacities,
         })
@@ -194,7 +194,7 @@ impl TablesFile {
         let unknown = self
             .capacities
             .keys()
-            .filter(|name| nodes.iter().all(|it| it.node != **name));
+            .filter(|name| nodes.iter().all(|member| member.node != **name));
         unknown
             .map(|name| {
                 format!(

@@ -241,7 +241,9 @@ impl Drops {
     }
 
     pub(crate) fn count_purged(&mut self, view: &NodeView, purged: Purged) {
-        if purged != Purged::default() && view.session().is_some_and(|it| self.begin(it.0)) {
+        if purged != Purged::default()
+            && view.session().is_some_and(|session| self.begin(session.0))
+        {
             self.tally.purged.owned += purged.owned;
             self.tally.purged.outgoing += purged.outgoing;
             self.tally.purged.incoming += purged.incoming;
@@ -303,7 +305,7 @@ impl Drops {
         if added.is_empty() || session == 0 || !self.begin(session) {
             return false;
         }
-        let sum = |one: Written, other: Written| std::array::from_fn(|at| one[at] + other[at]);
+        let sum = |first: Written, other: Written| std::array::from_fn(|at| first[at] + other[at]);
         let written = &mut self.tally.written;
         if written.is_empty() {
             warn!("the Redis server dropped keys that were written during a move");
@@ -368,7 +370,11 @@ impl Drops {
             ("a move dropped", tally.written.incoming),
             (rollback, tally.written.outgoing),
         ] {
-            for (count, reason) in counts.into_iter().zip(WARNINGS).filter(|it| it.0 > 0) {
+            for (count, reason) in counts
+                .into_iter()
+                .zip(WARNINGS)
+                .filter(|counted| counted.0 > 0)
+            {
                 if reason == AT_LIMIT && tally.has_more_memory {
                     continue;
                 }
@@ -376,11 +382,10 @@ impl Drops {
                 warnings.push(format!("{what} {count} written {noun}: {reason}"));
             }
         }
-        for (count, skip) in tally
-            .skipped
-            .into_iter()
-            .zip(Skip::ALL)
-            .filter(|it| it.0 > 0 && !(it.1 == Skip::Full && tally.has_more_memory))
+        for (count, skip) in
+            tally.skipped.into_iter().zip(Skip::ALL).filter(|counted| {
+                counted.0 > 0 && !(counted.1 == Skip::Full && tally.has_more_memory)
+            })
         {
             let noun = if count == 1 { "entry" } else { "entries" };
             warnings.push(format!("skipped {count} {noun}: {}", skip.reason()));

@@ -108,7 +108,7 @@ impl<S: Service> Hooks<S> {
                     if input.has_missed_writes && input.healthy {
                         self.shared.input.send_if_modified(|now| {
                             let [delivered, newest] =
-                                [&input, now].map(|it| it.view.as_ref().map(Arc::as_ptr));
+                                [&input, now].map(|state| state.view.as_ref().map(Arc::as_ptr));
                             delivered == newest && std::mem::take(&mut now.has_missed_writes)
                         });
                     }
@@ -143,7 +143,7 @@ impl<S: Service> Hooks<S> {
         // An operator can join the node before its outdated state is gone, so `lost` comes first even for its own slots.
         let own = view.own.filter(|_| !input.left && !input.is_outdated);
         let member = own.and_then(|own| lookup.member(own));
-        let is_up = member.is_some_and(|it| it.availability == Availability::Up);
+        let is_up = member.is_some_and(|member| member.availability == Availability::Up);
         let warming = input.preparing().filter(|_| self.shared.prepares(view));
         self.shared.prepared.send_if_modified(|prepared| {
             prepared.retain(|(session, slot)| {

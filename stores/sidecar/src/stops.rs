@@ -103,6 +103,9 @@ mod tests {
         assert!(shared.stop.borrow().answer().is_none());
         StopRequests::new(shared.clone()).refuse("no");
         let answer = shared.stop.borrow().answer();
-        assert_eq!(answer.and_then(|one| one.error).as_deref(), Some("no"));
+        assert_eq!(
+            answer.and_then(|answer| answer.error).as_deref(),
+            Some("no")
+        );
     }
 }

@@ -147,9 +147,12 @@ impl CacheStore for Shared {
             let mut slots = view
                 .lookup
                 .iter()
-                .flat_map(|it| it.snapshot().layout.slots.slots());
+                .flat_map(|lookup| lookup.snapshot().layout.slots.slots());
             input.has_missed_writes |= slots.any(|slot| {
-                is_skipped(&view, slot) && !before.as_ref().is_some_and(|it| is_skipped(it, slot))
+                is_skipped(&view, slot)
+                    && !before
+                        .as_ref()
+                        .is_some_and(|previous| is_skipped(previous, slot))
             });
         });
         Ok(())

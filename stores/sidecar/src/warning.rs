@@ -28,7 +28,7 @@ impl std::fmt::Debug for ShownWarning {
 impl Drop for ShownWarning {
     fn drop(&mut self) {
         self.shared.warnings.send_modify(|all| {
-            if let Some(index) = all.iter().position(|one| *one == self.message) {
+            if let Some(index) = all.iter().position(|message| *message == self.message) {
                 all.remove(index);
             }
         });

@@ -67,7 +67,7 @@ impl Adopter {
             status.adopted = epoch;
             status.member = own.is_some();
         });
-        info!(%epoch, step = ?snapshot.transition.as_ref().map(|one| one.step), "acknowledged epoch");
+        info!(%epoch, step = ?snapshot.transition.as_ref().map(|transition| transition.step), "acknowledged epoch");
         if std::mem::take(&mut self.renamed) {
             // Reconnect, because a new control stream starts with a full report.
             self.shared.rejected.notify_one();

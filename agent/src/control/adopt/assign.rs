@@ -68,7 +68,11 @@ impl Adopter {
 /// show the batch's commit or the transition's abort.
 fn part_in(batch: &HandoverBatch, view: &NodeView) -> Option<Move> {
     let is_sealed = |slot: &Slot| view.owns(*slot) && view.seals.contains_key(slot);
-    let is_incoming = |slot: &Slot| view.sets(*slot).gainers().any(|one| Some(one) == view.own);
+    let is_incoming = |slot: &Slot| {
+        view.sets(*slot)
+            .gainers()
+            .any(|incoming| Some(incoming) == view.own)
+    };
     let (role, positions) = if batch.owner == view.node && batch.slots.iter().all(is_sealed) {
         let last = |slot: &Slot| Position::new(view.reign(*slot), 0);
         (Role::Release, batch.slots.iter().map(last).collect())

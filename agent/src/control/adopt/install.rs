@@ -88,8 +88,8 @@ impl Adopter {
             (self.shared.guard).change_trust(|trust| trust.is_durable = is_durable);
         }
         let next = self.node_view(view, self.own_handle(view));
-        let down = (view.marked_down.iter()).find(|one| one.node_id == next.node.as_str());
-        (self.shared.guard).set_down_epoch(down.map(|one| Epoch(one.epoch)));
+        let down = (view.marked_down.iter()).find(|marked| marked.node_id == next.node.as_str());
+        (self.shared.guard).set_down_epoch(down.map(|marked| Epoch(marked.epoch)));
         self.shared.guard.set_kept_generation(view.kept_generation);
         self.shared
             .store

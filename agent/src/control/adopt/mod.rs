@@ -291,7 +291,7 @@ impl Adopter {
 
     /// Adopts the current view again, which opens the old replicas that the store lacks.
     async fn recreate_missing(&mut self) -> Result<(), StepError> {
-        let member = self.current.clone().filter(|one| one.own.is_some());
+        let member = self.current.clone().filter(|view| view.own.is_some());
         match member.filter(|_| !self.unheld.is_empty() && self.failed_view.is_none()) {
             Some(current) => self.adopt(current.view).await,
             None => Ok(()),

@@ -15,7 +15,7 @@ use crate::{
 fn new_terms(old: &View, new: &View, own: Handle) -> Option<Vec<Slot>> {
     let step = |view: &View| {
         let transition = view.lookup.snapshot().transition.as_ref();
-        transition.map(|one| (one.id, one.step))
+        transition.map(|transition| (transition.id, transition.step))
     };
     let shape = |view: &View| {
         (

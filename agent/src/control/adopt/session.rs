@@ -90,7 +90,8 @@ impl Adopter {
         for slot in gained {
             let holding = held.staging.get(&(session, *slot));
             // A replica from before a repartition holds the keys of other slots.
-            let usable = |kept: &SessionId| view.cutover.is_none_or(|one| one.session < *kept);
+            let usable =
+                |kept: &SessionId| view.cutover.is_none_or(|cutover| cutover.session < *kept);
             self.work
                 .gain(session, *slot, holding, held.kept(*slot).filter(usable));
         }

@@ -86,6 +86,7 @@ async fn has_stopped_serving(shared: &Shared, peer: &NodeId) -> bool {
     let answer = call::ask(shared, offer.id(), peer, &vouch.endpoint, false).await;
     // Under the view that this node stated, the peer could still use the vouch.
     answer.is_ok_and(|answer| {
-        !answer.has_resumed && (answer.statement).is_none_or(|one| one.stamp.epoch > vouch.epoch)
+        !answer.has_resumed
+            && (answer.statement).is_none_or(|statement| statement.stamp.epoch > vouch.epoch)
     })
 }

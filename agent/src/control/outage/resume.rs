@@ -83,7 +83,8 @@ impl<'a> Resumer<'a> {
             epoch: id.epoch,
         };
         let has_vouched = |peer: &NodeId| {
-            (self.statements.get(peer)).is_some_and(|one| one.confirms(stamp, id.checksum))
+            (self.statements.get(peer))
+                .is_some_and(|statement| statement.confirms(stamp, id.checksum))
         };
         let members = offer.lookup().snapshot().members.iter();
         let peers = members.map(|member| &member.node_id);
@@ -97,7 +98,11 @@ impl<'a> Resumer<'a> {
     /// Opens the slots that the statements allow, and closes all if the view excludes this node.
     pub(super) fn review(&mut self, offer: &dyn Offer) {
         let trust = self.shared.guard.trust();
-        if trust.resumed.as_ref().is_some_and(|one| one.is_complete) {
+        if trust
+            .resumed
+            .as_ref()
+            .is_some_and(|resumed| resumed.is_complete)
+        {
             let mut restart = self.shared.restart.get();
             restart.is_returning &= restart.catching_up > 0;
         }

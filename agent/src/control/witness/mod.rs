@@ -317,8 +317,10 @@ impl<'a> Round<'a> {
                 return false;
             }
             let replicas = view.sets(*slot).read_set();
-            let others = replicas.iter().filter(|one| Some(**one) != view.own);
-            let answers = others.filter(|one| !unresponsive.contains(one)).count();
+            let others = replicas.iter().filter(|handle| Some(**handle) != view.own);
+            let answers = others
+                .filter(|handle| !unresponsive.contains(handle))
+                .count();
             // Need no more responses than a write or a fence does, to preserve availability.
             let w = view.confirmations(*slot);
             let to_write = w.saturating_sub(1);

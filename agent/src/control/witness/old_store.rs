@@ -60,8 +60,8 @@ pub(super) async fn record_positions(shared: &Arc<Shared>) {
 }
 
 fn watermarks(store: &dyn RangeStore) -> Result<Watermarks, StoreError> {
-    let live = (store.holdings()?.into_iter()).filter(|one| one.copy == Copy::Live);
-    let held = live.filter_map(|one| Some((one.slot, one.watermark?)));
+    let live = (store.holdings()?.into_iter()).filter(|holding| holding.copy == Copy::Live);
+    let held = live.filter_map(|holding| Some((holding.slot, holding.watermark?)));
     Ok(held.collect())
 }
 

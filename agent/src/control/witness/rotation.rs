@@ -168,7 +168,7 @@ mod tests {
     fn a_large_ring_keeps_its_receivers_for_a_turn_and_reaches_every_peer() {
         let marks = Node::new(119).run(60 * MARKS_PER_TURN, |_| false);
         assert!(marks.iter().all(|receivers| receivers.len() == 2));
-        assert_eq!(marks.chunk_by(|one, next| one == next).count(), 60);
+        assert_eq!(marks.chunk_by(|mark, next| mark == next).count(), 60);
         assert!((0..119).all(|peer| marks.iter().flatten().any(|at| *at == peer)));
     }
 

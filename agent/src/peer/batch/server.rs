@@ -123,7 +123,7 @@ fn checked_reads(reads: Vec<v1::SlotRead>) -> Result<(Kind, Vec<Read>), Status> 
         let message = format!("the request has {count} reads, expected 1 to {MAX_READS}");
         return Err(Status::invalid_argument(message));
     }
-    let reads: Option<Vec<_>> = reads.into_iter().map(|one| one.read).collect();
+    let reads: Option<Vec<_>> = reads.into_iter().map(|slot_read| slot_read.read).collect();
     let reads = reads.ok_or_else(|| Status::invalid_argument("field reads.read is missing"))?;
     let first = kind(&reads[0]);
     if reads.iter().any(|read| kind(read) != first) {

@@ -16,7 +16,7 @@ type Saved = (u64, Vec<Option<(u64, u64)>>);
 pub(super) fn load(dir: &Path, session: SessionId) -> Option<Vec<Option<Position>>> {
     let bytes = fs::read(dir.join(FILE)).ok();
     let (of, pairs): Saved =
-        serde_json::from_slice(&bytes.filter(|it| !fails_checksum(it))?).ok()?;
+        serde_json::from_slice(&bytes.filter(|stored| !fails_checksum(stored))?).ok()?;
     let position = |(term, seq)| Position::new(Epoch(term), seq);
     (of == session.0).then(|| pairs.into_iter().map(|pair| pair.map(position)).collect())
 }
@@ -28,7 +28,7 @@ pub(super) fn save(
 ) -> io::Result<()> {
     let pairs = positions
         .iter()
-        .map(|one| one.map(|at| (at.reign.0, at.seq)));
+        .map(|position| position.map(|at| (at.reign.0, at.seq)));
     let bytes = serde_json::to_vec::<Saved>(&(session.0, pairs.collect()))?;
     annulus_util::write_atomically(&dir.join(FILE), &dir.join(TEMPORARY), |file| {
         file.write_all(&with_checksum(bytes))

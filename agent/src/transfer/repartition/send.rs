@@ -89,7 +89,10 @@ pub(super) async fn run(shared: &Arc<Shared>, intake: &Arc<Intake>) {
         let (current, error) = match round {
             Ok(current) => (
                 current,
-                sender.streams.values().find_map(|one| one.error.clone()),
+                sender
+                    .streams
+                    .values()
+                    .find_map(|stream| stream.error.clone()),
             ),
             Err(error) => (false, Some(error.to_string())),
         };
@@ -161,7 +164,7 @@ impl Sender<'_> {
         let revisions: BTreeMap<Handle, u64> = self
             .streams
             .iter()
-            .map(|(handle, one)| (*handle, one.revision))
+            .map(|(handle, stream)| (*handle, stream.revision))
             .collect();
         while !reader.is_done() {
             let read = self.shared.store.call(move |store| {
@@ -182,7 +185,8 @@ impl Sender<'_> {
                 return Ok(false);
             }
         }
-        current &= (self.streams.iter()).all(|(handle, one)| one.revision == revisions[handle]);
+        current &=
+            (self.streams.iter()).all(|(handle, stream)| stream.revision == revisions[handle]);
         Ok(current && !reader.skipped && (stopped || reader.bytes <= CURRENT_BYTES))
     }
 
@@ -221,9 +225,19 @@ impl Sender<'_> {
         });
         let positions = positions.await?;
         let copies = !self.shared.directive.borrow().paused && !self.view.converting;
-        let mut only_tails = (self.streams.values()).all(|one| one.revision != 0 && !one.verifies);
-        let listed = Vec::from_iter(self.streams.iter().filter(|(_, one)| one.revision != 0));
-        let relisted = Vec::from_iter(listed.iter().copied().filter(|(_, one)| !one.compared));
+        let mut only_tails =
+            (self.streams.values()).all(|stream| stream.revision != 0 && !stream.verifies);
+        let listed = Vec::from_iter(
+            self.streams
+                .iter()
+                .filter(|(_, progress)| progress.revision != 0),
+        );
+        let relisted = Vec::from_iter(
+            listed
+                .iter()
+                .copied()
+                .filter(|(_, progress)| !progress.compared),
+        );
         let mut to_read = Vec::new();
         for (at, (last, floor)) in positions.into_iter().enumerate() {
             let (slot, term) = self.owned[at];
@@ -370,7 +384,9 @@ impl Stream {
                 v1::StageResponse::default()
             }
         };
-        let known = |one: &v1::StagedSlot| Some((Slot(one.slot), (one.mark?.into(), one.state())));
+        let known = |staged: &v1::StagedSlot| {
+            Some((Slot(staged.slot), (staged.mark?.into(), staged.state())))
+        };
         self.revision = response.revision;
         self.slots = response.slots.iter().filter_map(known).collect();
         self.verifies = (self.slots.values()).any(|(_, state)| *state == State::Verifying);

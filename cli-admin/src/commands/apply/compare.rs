@@ -133,7 +133,10 @@ impl Difference {
 
     /// The member that `node` would be after its pending declaration.
     fn declared(&self, node: &str) -> Option<ProjectedMember> {
-        let request = self.declarations.iter().find(|one| one.node == node)?;
+        let request = self
+            .declarations
+            .iter()
+            .find(|declaration| declaration.node == node)?;
         Some(ProjectedMember {
             node: node.to_owned(),
             zone: request.zone.clone(),
@@ -420,7 +423,7 @@ pub fn compare(file: &RingFile, ring: &Projection, accept: bool) -> Result<Diffe
     let mut difference = Difference::default();
     let mut requests = declarations(file, found.is_external(), &ring.view.nodes)?;
     // A node whose join is queued changes its zone or weight as a member does.
-    requests.retain(|one| ring.member(&one.node).is_none());
+    requests.retain(|declaration| ring.member(&declaration.node).is_none());
     difference.declare(requests);
     difference.compare_warm_up(file, &found)?;
     difference.compare_times(file, &found)?;
@@ -664,12 +667,13 @@ fn newcomer(member: &Member, members: &[Member], ring: &Projection) -> Result<Pr
         ));
     };
     if known.member {
-        let mut leaving = ring.open_changes().filter(|one| one.node == node);
-        let keep = leaving.find(|one| matches!(one.kind, ChangeKind::Drain | ChangeKind::Replace));
-        let keep = keep.map(|one| {
+        let mut leaving = ring.open_changes().filter(|change| change.node == node);
+        let keep =
+            leaving.find(|change| matches!(change.kind, ChangeKind::Drain | ChangeKind::Replace));
+        let keep = keep.map(|change| {
             format!(
                 "to keep it, run `annulus change abort RING {}`. Otherwise ",
-                one.id
+                change.id
             )
         });
         return Err(Failure::rejected(

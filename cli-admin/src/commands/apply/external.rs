@@ -22,7 +22,7 @@ pub(super) fn declarations(
     known: &[NodeView],
 ) -> Result<Vec<DeclareNodeRequest>> {
     if !is_external {
-        return match file.listed().iter().find(|one| one.address.is_some()) {
+        return match file.listed().iter().find(|listed| listed.address.is_some()) {
             None => Ok(Vec::new()),
             Some(Member { node, .. }) => Err(Failure::usage(
                 format!("member {node} has an address, but the ring is not external"),
@@ -33,11 +33,13 @@ pub(super) fn declarations(
     check_settings(file)?;
     let addresses = known
         .iter()
-        .map(|one| (one.endpoint.clone(), one.node.clone()));
+        .map(|existing| (existing.endpoint.clone(), existing.node.clone()));
     let mut users = BTreeMap::from_iter(addresses);
     let mut requests = Vec::new();
     for member in file.listed() {
-        let found = known.iter().find(|one| one.node == member.node.as_str());
+        let found = known
+            .iter()
+            .find(|existing| existing.node == member.node.as_str());
         let Some(request) = declaration(file, member, found)? else {
             continue;
         };
@@ -66,7 +68,7 @@ fn declaration(
     let node = member.node.to_string();
     let address = member.address.as_ref().map(ToString::to_string);
     let zone = member.zone.as_ref().map(ToString::to_string);
-    let weight = member.weight.or(found.map(|one| one.weight));
+    let weight = member.weight.or(found.map(|existing| existing.weight));
     let weight = weight.unwrap_or(DEFAULT_WEIGHT);
     let (Some(address), Some(zone)) = (
         address.or_else(|| Some(found?.endpoint.clone())),
@@ -111,7 +113,7 @@ fn check_settings(file: &RingFile) -> Result {
         ),
         (
             "safety_window",
-            file.safety_window.is_some_and(|one| one.0.is_some()),
+            file.safety_window.is_some_and(|window| window.0.is_some()),
         ),
         ("soak", file.soak.is_some_and(|time| time.0 > 0)),
         ("suspect_after", file.suspect_after.is_some()),

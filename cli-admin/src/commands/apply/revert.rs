@@ -28,8 +28,8 @@ pub(super) fn abortable_join<'a>(
         lines.any(|line| line.action == Action::Drain && line.name == node)
     };
     let mut newest = None;
-    for join in
-        (ring.open_changes()).filter(|one| one.kind == ChangeKind::Join && is_drained(&one.node))
+    for join in (ring.open_changes())
+        .filter(|change| change.kind == ChangeKind::Join && is_drained(&change.node))
     {
         match (ring.node(&join.node)).filter(|node| ring.view.has_switched_to(node)) {
             Some(node) if node.down => return Err(dead_joiner(ring, &node.node)),
@@ -47,16 +47,20 @@ pub(super) fn abortable_replacement<'a>(
     file: &RingFile,
     allowed: &[NodeId],
 ) -> Option<&'a ChangeView> {
-    let is_listed = |node: &str| file.listed().iter().any(|one| one.node.as_str() == node);
+    let is_listed = |node: &str| {
+        file.listed()
+            .iter()
+            .any(|listed| listed.node.as_str() == node)
+    };
     ring.open_changes().find(|change| {
         change.replacement.as_deref().is_some_and(|new| {
             let has_switched = ring
                 .node(new)
-                .is_some_and(|one| ring.view.has_switched_to(one));
+                .is_some_and(|joiner| ring.view.has_switched_to(joiner));
             is_listed(&change.node)
                 && ring.node(&change.node).is_some_and(|old| !old.down)
                 && !is_listed(new)
-                && allowed.iter().any(|one| one.as_str() == new)
+                && allowed.iter().any(|name| name.as_str() == new)
                 && !has_switched
         })
     })

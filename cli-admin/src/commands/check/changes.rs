@@ -46,7 +46,9 @@ pub(super) fn of_status(cluster: &ClusterView, limit: Option<Duration>) -> Check
     let mut check = Check::new(NAME, format!("{count} queued or running"));
     for ring in current_rings(cluster) {
         let own = limit.map(|_| Code::ChangeStuck);
-        judged::report_except(&mut check, ring, own, |code, one| advice(ring, code, one));
+        judged::report_except(&mut check, ring, own, |code, condition| {
+            advice(ring, code, condition)
+        });
         last_result(&mut check, ring);
         missing_warm_up(&mut check, ring);
     }
@@ -76,7 +78,10 @@ fn advice(ring: &RingView, code: Code, one: &ConditionView) -> Advice {
         Code::ChangeStuck => {
             let now_ms = millis(UNIX_EPOCH.elapsed().unwrap_or_default());
             let by_clock = now_ms.saturating_sub(one.since_ms.unwrap_or_default().0);
-            let idle_ms = ring.transition.as_ref().and_then(|it| it.idle_ms);
+            let idle_ms = ring
+                .transition
+                .as_ref()
+                .and_then(|transition| transition.idle_ms);
             stalled(ring, idle_ms.map_or(by_clock, |ms| ms.0), one.severity)
         }
         _ => external::advice(ring, code, one),
@@ -85,7 +90,10 @@ fn advice(ring: &RingView, code: Code, one: &ConditionView) -> Advice {
 
 /// Notes that a cache's next change cannot copy the entries that it moves.
 fn missing_warm_up(check: &mut Check, ring: &RingView) {
-    let limit_ms = ring.warm_up.as_ref().map_or(0, |one| one.limit_ms.0);
+    let limit_ms = ring
+        .warm_up
+        .as_ref()
+        .map_or(0, |warm_up| warm_up.limit_ms.0);
     if ring.mode().capabilities().may_drop_entries && limit_ms == 0 {
         let message = "the cache has no warm-up, so a move cannot copy its entries";
         let remedy = "to copy them, run `annulus ring set RING --warm-up 10m`";
@@ -102,8 +110,8 @@ fn missing_warm_up(check: &mut Check, ring: &RingView) {
 /// Notes that the last change of a cache dropped keys, or was aborted to keep them.
 fn last_result(check: &mut Check, ring: &RingView) {
     let last = (ring.changes.iter())
-        .rfind(|one| matches!(one.state, ChangeState::Done | ChangeState::Aborted));
-    let Some(change) = last.filter(|one| !one.reason.is_empty()) else {
+        .rfind(|change| matches!(change.state, ChangeState::Done | ChangeState::Aborted));
+    let Some(change) = last.filter(|change| !change.reason.is_empty()) else {
         return;
     };
     let (code, remedy) = match &change.accept_command {
@@ -127,7 +135,11 @@ fn pending(ring: &RingView) -> impl Iterator<Item = &ChangeView> {
 }
 
 async fn idle_time(admin: &AdminClient, ring: &RingView) -> Result<Duration, AdminError> {
-    match ring.transition.as_ref().and_then(|it| it.idle_ms) {
+    match ring
+        .transition
+        .as_ref()
+        .and_then(|transition| transition.idle_ms)
+    {
         Some(ms) => Ok(Duration::from_millis(ms.0)),
         // Other progress, such as starting a queued change or finishing a handover batch, publishes an
         // epoch. The latest epoch's age is therefore the idle time.
@@ -138,7 +150,7 @@ async fn idle_time(admin: &AdminClient, ring: &RingView) -> Result<Duration, Adm
 /// Judges a ring whose leader has not, or has used another limit.
 pub(super) fn idle(check: &mut Check, ring: &RingView, idle_ms: u64, limit_ms: Option<u64>) {
     let stall = health::stall(idle_ms, running_copy(ring).is_some(), limit_ms);
-    if let Some(severity) = stall.and_then(|it| Severity::from_wire(it.into())) {
+    if let Some(severity) = stall.and_then(|level| Severity::from_wire(level.into())) {
         let condition = ConditionView {
             code: Code::ChangeStuck.as_str().to_owned(),
             ..ConditionView::default()
@@ -188,7 +200,7 @@ fn stuck(ring: &RingView, idle_ms: u64) -> Advice {
         };
     let mut message = format!("{what} has not advanced for {}", span(idle_ms));
     let transition = ring.transition.as_ref();
-    if let Some(blocker) = transition.and_then(|it| it.waiting_for.last()) {
+    if let Some(blocker) = transition.and_then(|transition| transition.waiting_for.last()) {
         message += &format!("; waiting for: {blocker}");
     }
     Advice::new(remedy).with_message(message)

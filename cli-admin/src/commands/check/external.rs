@@ -27,9 +27,9 @@ fn moves(ring: &RingView) -> impl Iterator<Item = &MoveView> {
 /// The oldest copy or catch-up that a mover is working on, unless its move has failed.
 pub fn running_copy(ring: &RingView) -> Option<&MoveView> {
     moves(ring)
-        .filter(|one| matches!(one.task, MoveTask::Copy | MoveTask::CatchUp))
-        .filter(|one| one.token.is_some() && one.failures == 0)
-        .min_by_key(|one| one.since_ms.0)
+        .filter(|slot_move| matches!(slot_move.task, MoveTask::Copy | MoveTask::CatchUp))
+        .filter(|slot_move| slot_move.token.is_some() && slot_move.failures == 0)
+        .min_by_key(|slot_move| slot_move.since_ms.0)
 }
 
 /// The advice about a member that an operator has marked down.
@@ -71,7 +71,7 @@ pub async fn unreachable_owners(
     check: &mut Check,
     owners: &[UnreachableOwner<'_>],
 ) -> u64 {
-    let groups = Vec::from_iter(owners.chunk_by(|one, next| one.ring.ring == next.ring.ring));
+    let groups = Vec::from_iter(owners.chunk_by(|owner, next| owner.ring.ring == next.ring.ring));
     for group in groups {
         let snapshot = match ring_name(group[0].ring) {
             Ok(name) => admin.snapshot(&name, None, Read::Linearizable).await.ok(),
@@ -80,7 +80,10 @@ pub async fn unreachable_owners(
         for one in group {
             let (name, count) = (&one.node.node, one.node.owned_ranges);
             let mut message = format!("{}; it owns {count} slot(s)", one.message);
-            if let Some(slots) = snapshot.as_ref().and_then(|it| owned_slots(it, name)) {
+            if let Some(slots) = snapshot
+                .as_ref()
+                .and_then(|snapshot| owned_slots(snapshot, name))
+            {
                 message += &format!(": {slots}");
             }
             let remedy = format!(
@@ -94,8 +97,10 @@ pub async fn unreachable_owners(
             check.add(severity, code, Some(&one.ring.ring), message, remedy);
         }
     }
-    let outages = owners.iter().filter(|one| one.is_outage);
-    outages.map(|one| u64::from(one.node.owned_ranges)).sum()
+    let outages = owners.iter().filter(|owner| owner.is_outage);
+    outages
+        .map(|owner| u64::from(owner.node.owned_ranges))
+        .sum()
 }
 
 fn owned_slots(snapshot: &Snapshot, node: &str) -> Option<Spans> {
@@ -128,7 +133,8 @@ pub fn advice(ring: &RingView, code: Code, one: &ConditionView) -> Advice {
         Code::StoreUnverified => "fix the cause, and keep a mover running",
         Code::StoreNotice => "follow the message; a mover's next audit then clears it",
         Code::SlotsFenced => {
-            let fenced = moves(ring).find(|it| it.fenced_ms.is_some() && it.slots == one.slots);
+            let fenced = moves(ring)
+                .find(|slot_move| slot_move.fenced_ms.is_some() && slot_move.slots == one.slots);
             return fenced.map_or_else(Advice::default, long_fence);
         }
         Code::MembersUnactivated => activation_remedy(ring, one),
@@ -164,10 +170,16 @@ fn long_fence(one: &MoveView) -> Advice {
 }
 
 fn activation_remedy(ring: &RingView, one: &ConditionView) -> &'static str {
-    if moves(ring).any(|it| it.origin == MoveOrigin::Bootstrap && it.failures > 0) {
+    if moves(ring)
+        .any(|slot_move| slot_move.origin == MoveOrigin::Bootstrap && slot_move.failures > 0)
+    {
         "fix the error in `annulus move list RING`; if the map is wrong, run \
          `annulus ring delete RING --yes --force`, and create, declare and bootstrap the ring again"
-    } else if ring.external.iter().any(|it| !it.movers.is_empty()) {
+    } else if ring
+        .external
+        .iter()
+        .any(|external| !external.movers.is_empty())
+    {
         "a mover is connected; `annulus move list RING` shows its progress"
     } else if one.severity > Some(Severity::Notice) {
         START_MOVER

@@ -118,7 +118,8 @@ fn advice(code: Code) -> Advice {
 
 /// Adds the notices about the ring's balancer. Returns whether it is on.
 fn balancer(check: &mut Check, ring: &RingView) -> bool {
-    let Some(balance) = (ring.balance.as_ref()).filter(|one| one.mode == Mode::On.name()) else {
+    let Some(balance) = (ring.balance.as_ref()).filter(|balance| balance.mode == Mode::On.name())
+    else {
         return false;
     };
     let (name, reason) = (Some(ring.ring.as_str()), &balance.reason);
@@ -127,7 +128,11 @@ fn balancer(check: &mut Check, ring: &RingView) -> bool {
         let remedy = "raise the servers' maxmemory, or add a node";
         check.add(Status::Notice, "balance_full", name, message, remedy);
     }
-    if let Some(round) = balance.rounds.last().filter(|one| one.dropped_keys.0 > 0) {
+    if let Some(round) = balance
+        .rounds
+        .last()
+        .filter(|round| round.dropped_keys.0 > 0)
+    {
         let message = format!(
             "round {} of the balancer lost {} key(s)",
             round.id, round.dropped_keys

@@ -33,7 +33,9 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> (Check, Vec<Unreachabl
     let mut probes = Vec::new();
     for ring in current_rings(cluster) {
         if !stale {
-            judged::report(&mut check, ring, |code, one| advice(ring, code, one));
+            judged::report(&mut check, ring, |code, condition| {
+                advice(ring, code, condition)
+            });
         }
         for node in &ring.nodes {
             if !node.member || node.state == NodeState::Removed {
@@ -125,7 +127,7 @@ async fn connect(endpoint: &str) -> io::Result<()> {
 }
 
 fn is_up(node: &NodeView) -> bool {
-    let is_live = (node.word.as_ref()).map_or(!node.down, |it| *it == Liveness::Up);
+    let is_live = (node.word.as_ref()).map_or(!node.down, |liveness| *liveness == Liveness::Up);
     is_live && !node.is_presumed_up
 }
 

@@ -18,8 +18,9 @@ pub type Snapshots = BTreeMap<String, Snapshot>;
 
 /// The outages that no failover or rollback will end.
 pub fn blocked(ring: &RingView) -> Vec<&ConditionView> {
-    let outages = conditions(ring).filter(|(code, one)| code.is_outage() && !one.recoverable);
-    outages.map(|(_, one)| one).collect()
+    let outages =
+        conditions(ring).filter(|(code, condition)| code.is_outage() && !condition.recoverable);
+    outages.map(|(_, condition)| condition).collect()
 }
 
 /// Downloads the snapshot of each ring that has blocked slots and a node that is down. Skips those that fail.
@@ -57,7 +58,7 @@ pub fn of_outages<'a>(
 ) -> Vec<&'a NodeView> {
     let lists = outages
         .iter()
-        .filter_map(|one| slots::parse(&one.slots).ok());
+        .filter_map(|outage| slots::parse(&outage.slots).ok());
     let spans = Vec::from_iter(lists.flat_map(|list| list.0));
     let Some(snapshot) = snapshot.filter(|_| !spans.is_empty()) else {
         return of_ring(ring);

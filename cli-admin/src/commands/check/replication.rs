@@ -44,8 +44,8 @@ pub fn check(cluster: &ClusterView, snapshots: &Snapshots) -> Check {
     }
     for ring in &cluster.rings {
         let snapshot = snapshots.get(&ring.ring);
-        judged::report(&mut check, ring, |code, one| {
-            advice(ring, snapshot, code, one)
+        judged::report(&mut check, ring, |code, condition| {
+            advice(ring, snapshot, code, condition)
         });
     }
     for ring in current_rings(cluster)
@@ -100,7 +100,7 @@ fn is_planned_stop(node: &NodeView) -> bool {
 fn can_help(ring: &RingView, node: &NodeView) -> bool {
     let affects_all = |code| {
         ring.condition(code, &node.node)
-            .is_some_and(|one| one.slot_count >= node.replica_ranges)
+            .is_some_and(|condition| condition.slot_count >= node.replica_ranges)
     };
     let lacks_data = affects_all(Code::ReplicaLost) || affects_all(Code::ReplicaUntrusted);
     let is_stuck = lacks_data && node.is_running && is_repair_blocked(ring);
@@ -177,8 +177,8 @@ fn is_refused(ring: &RingView, node: &str) -> bool {
 /// Whether some replicas hold outdated data while some slots lack a working owner to repair them from.
 fn is_repair_blocked(ring: &RingView) -> bool {
     conditions(ring).any(|(code, _)| code == Code::ReplicaUntrusted)
-        && conditions(ring).any(|(code, one)| {
-            matches!(code, Code::OwnerDown | Code::OwnerDataOld) && !one.recoverable
+        && conditions(ring).any(|(code, condition)| {
+            matches!(code, Code::OwnerDown | Code::OwnerDataOld) && !condition.recoverable
         })
 }
 

@@ -201,7 +201,8 @@ impl Report {
             }
         }
         findings.sort_by_key(|finding| Reverse(finding.severity));
-        let status = (findings.iter()).fold(Status::Ok, |worst, one| worst.max(one.severity));
+        let status =
+            (findings.iter()).fold(Status::Ok, |worst, finding| worst.max(finding.severity));
         Self {
             status,
             checks,

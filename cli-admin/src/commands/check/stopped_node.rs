@@ -47,8 +47,13 @@ pub fn remedy(ring: &RingView, node: &NodeView) -> String {
 
 /// The other members that can be given slots. The node itself may not be marked down yet.
 fn live_holders<'a>(ring: &'a RingView, but: &'a str) -> impl Iterator<Item = &'a NodeView> {
-    let members = ring.nodes.iter().filter(|one| one.member && !one.down);
-    members.filter(move |one| one.node != but && one.weight > 0 && one.state != NodeState::Removed)
+    let members = ring
+        .nodes
+        .iter()
+        .filter(|member| member.member && !member.down);
+    members.filter(move |member| {
+        member.node != but && member.weight > 0 && member.state != NodeState::Removed
+    })
 }
 
 /// The open change that brings `node` in, while no slot has switched to it.
@@ -56,10 +61,10 @@ fn abortable_join<'a>(ring: &'a RingView, node: &NodeView) -> Option<&'a ChangeV
     if ring.change_transition().is_none() || ring.has_switched_to(node) {
         return None;
     }
-    ring.changes.iter().find(|one| {
-        let joiner =
-            (one.replacement.as_ref()).or((one.kind == ChangeKind::Join).then_some(&one.node));
-        one.is_open() && joiner == Some(&node.node)
+    ring.changes.iter().find(|change| {
+        let joiner = (change.replacement.as_ref())
+            .or((change.kind == ChangeKind::Join).then_some(&change.node));
+        change.is_open() && joiner == Some(&node.node)
     })
 }
 

@@ -39,7 +39,11 @@ pub async fn check(
 ) -> Check {
     let mut check = Check::new(NAME, "");
     let mut calls = Vec::new();
-    for server in cluster.servers.iter().filter(|it| it.trouble.is_none()) {
+    for server in cluster
+        .servers
+        .iter()
+        .filter(|server| server.trouble.is_none())
+    {
         calls.push(async move { (server, local_rings(global, &server.endpoint, only).await) });
     }
     let mut statuses = Vec::new();
@@ -52,7 +56,10 @@ pub async fn check(
     let (mut total, mut current) = (0, 0);
     let mut ages = Vec::new();
     for ring in current_rings(cluster) {
-        let local: Vec<_> = statuses.iter().filter(|it| it.ring == ring.ring).collect();
+        let local: Vec<_> = statuses
+            .iter()
+            .filter(|status| status.ring == ring.ring)
+            .collect();
         for at in local.iter().flat_map(|status| &status.watchers_at) {
             total += u64::from(at.count);
             if at.epoch >= ring.epoch.0 {
@@ -196,7 +203,10 @@ fn slowest_nodes(ring: &RingView) -> Option<Lag> {
 
 fn forks(check: &mut Check, local: &[&RingStatus]) {
     for status in local {
-        let fork = status.adoption.as_ref().and_then(|it| it.fork.as_ref());
+        let fork = status
+            .adoption
+            .as_ref()
+            .and_then(|adoption| adoption.fork.as_ref());
         if let Some(fork) = fork.filter(|fork| fork.ago_ms < FORK_SHOWN_MS) {
             let message = format!(
                 "{} ({}) held a snapshot that differs from the server's for its epoch, {} ago",

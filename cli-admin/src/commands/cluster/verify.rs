@@ -32,7 +32,11 @@ pub async fn run(global: &Global) -> Result {
     if distinct.len() > 1 {
         return Err(Failure::failed("the servers' state hashes differ", next));
     }
-    let missing = Vec::from_iter(view.servers.iter().filter(|it| it.state_hash.is_none()));
+    let missing = Vec::from_iter(
+        view.servers
+            .iter()
+            .filter(|server| server.state_hash.is_none()),
+    );
     if !missing.is_empty() {
         let survey = survey(global).await;
         let causes = missing

@@ -56,10 +56,12 @@ impl ForcedRemovalArgs {
     ) -> Result<v1::Burial> {
         let view = ring_view(admin, ring).await?;
         let status = view.node(node);
-        if status.is_some_and(|it| it.recovering_left_ms.is_some()) {
+        if status.is_some_and(|known| known.recovering_left_ms.is_some()) {
             eprintln!("warning: {node} is running and recovering; to keep it, abort this change");
         }
-        if let Some(owner) = status.filter(|it| view.exclusive && it.down && it.owned_ranges > 0) {
+        if let Some(owner) =
+            status.filter(|known| view.exclusive && known.down && known.owned_ranges > 0)
+        {
             eprintln!(
                 "warning: the {} slot(s) of {node} lose their state, and restart empty once the safety \
                  window has run out",

@@ -50,8 +50,12 @@ pub(super) async fn explain(
         let stays = ring.member(node).is_some();
         let is_member = stays || ring.node(node).is_some_and(|known| known.member);
         let is_rejected = if joins { is_member } else { !stays };
-        let changes = ring.view.changes.iter().filter(|one| moves(one, node));
-        if is_rejected && let Some(change) = changes.max_by_key(|one| one.id.0) {
+        let changes = ring
+            .view
+            .changes
+            .iter()
+            .filter(|change| moves(change, node));
+        if is_rejected && let Some(change) = changes.max_by_key(|change| change.id.0) {
             let (id, what, state) = (change.id.0, change.sentence(), change.state);
             let origin = origin(&records, id).unwrap_or_default();
             earlier.push(format!("change {id} ({what}, {state}){origin}"));

@@ -82,7 +82,7 @@ async fn until_stoppable(
         let view = ring_view(admin, ring).await?;
         let Some(known) = view
             .node(node)
-            .filter(|one| one.maintenance_left_ms.is_some())
+            .filter(|known| known.maintenance_left_ms.is_some())
         else {
             return Err(Failure::failed(
                 format!("the maintenance of {node} ended before the node could be stopped"),

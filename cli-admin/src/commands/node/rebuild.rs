@@ -73,10 +73,12 @@ pub async fn run(global: &Global, admin: &AdminClient, args: RebuildArgs) -> Res
         epoch: view.epoch.0,
         ..v1::MutationResponse::default()
     };
-    let known = view.node(node).filter(|one| one.member);
+    let known = view.node(node).filter(|known| known.member);
     let is_running = has(&view, Code::NodeRebuilding, node);
-    let lost = known.filter(|_| !is_running).map(|one| one.incarnation.0);
-    let what = if known.is_none_or(|one| one.linked != Some(true)) {
+    let lost = known
+        .filter(|_| !is_running)
+        .map(|known| known.incarnation.0);
+    let what = if known.is_none_or(|known| known.linked != Some(true)) {
         let request = v1::ReplaceNodeRequest {
             request_id: admin.request_id(),
             ring: ring.to_string(),
@@ -124,9 +126,11 @@ async fn earlier_request(admin: &AdminClient, ring: &RingName, node: &NodeId) ->
     };
     let records = admin.list_audit(request).await.ok()?.records;
     let by = format!("by={node}");
-    let record = records.into_iter().rfind(|one| {
-        let mut arguments = one.details.split(' ');
-        one.action == "replace_node" && one.outcome == "applied" && arguments.any(|one| one == by)
+    let record = records.into_iter().rfind(|record| {
+        let mut arguments = record.details.split(' ');
+        record.action == "replace_node"
+            && record.outcome == "applied"
+            && arguments.any(|argument| argument == by)
     })?;
     let (actor, at) = (&record.actor, date(time(record.time_ms.into())));
     let mut note =
@@ -146,7 +150,11 @@ fn check_replicas(view: &RingView, node: &NodeId) -> Result {
             "see `annulus node address --help` for a standby, or `annulus node replace --help`",
         ));
     }
-    if view.can_rebuild() || view.node(node).is_none_or(|one| one.replica_ranges == 0) {
+    if view.can_rebuild()
+        || view
+            .node(node)
+            .is_none_or(|known| known.replica_ranges == 0)
+    {
         return Ok(());
     }
     let ring = &view.ring;
@@ -172,9 +180,9 @@ fn check_replicas(view: &RingView, node: &NodeId) -> Result {
 
 /// The ring, once a node that has just stopped is marked down or has returned.
 async fn until_judged(admin: &AdminClient, ring: &RingName, node: &NodeId) -> Result<RingView> {
-    let is_undecided = |one: &NodeView| {
-        let is_silent = one.linked == Some(false) || one.word == Some(Liveness::Suspect);
-        one.member && is_silent && !one.down && one.maintenance_left_ms.is_none()
+    let is_undecided = |known: &NodeView| {
+        let is_silent = known.linked == Some(false) || known.word == Some(Liveness::Suspect);
+        known.member && is_silent && !known.down && known.maintenance_left_ms.is_none()
     };
     let mut announced = false;
     loop {
@@ -206,7 +214,7 @@ async fn until_rebuilt(
             view => view?,
         };
         let next = format!("see `annulus status {ring}`");
-        let Some(known) = view.node(node).filter(|one| one.member) else {
+        let Some(known) = view.node(node).filter(|known| known.member) else {
             return Err(Failure::failed(
                 format!("{node} was removed meanwhile"),
                 next,

@@ -69,21 +69,21 @@ struct Blocked {
 impl Answer {
     fn new(ring: &RingName, answer: OkToRestartResponse) -> Self {
         let batches = answer.batches.into_iter().map(|batch| batch.nodes);
-        let blocked = answer.blocked.into_iter().map(|one| Blocked {
-            node: one.node,
-            slot: one.slot,
-            up: one.up,
-            need: one.need,
+        let blocked = answer.blocked.into_iter().map(|blocked| Blocked {
+            node: blocked.node,
+            slot: blocked.slot,
+            up: blocked.up,
+            need: blocked.need,
         });
-        let with_slots = |one: ok_to_restart_response::HandingOver| HandingOver {
-            node: one.node,
-            slots: one.slots,
+        let with_slots = |handing_over: ok_to_restart_response::HandingOver| HandingOver {
+            node: handing_over.node,
+            slots: handing_over.slots,
         };
-        let keys_at_risk = answer.keys_at_risk.into_iter().map(|one| KeysAtRisk {
-            node: one.node,
-            slots: one.slots,
-            uncopied: one.uncopied,
-            evicted: one.evicted,
+        let keys_at_risk = answer.keys_at_risk.into_iter().map(|risk| KeysAtRisk {
+            node: risk.node,
+            slots: risk.slots,
+            uncopied: risk.uncopied,
+            evicted: risk.evicted,
         });
         Self {
             keys_at_risk: keys_at_risk.collect(),
@@ -99,13 +99,13 @@ impl Answer {
     }
 
     fn uncopied(&self) -> impl Iterator<Item = &KeysAtRisk> {
-        self.keys_at_risk.iter().filter(|one| one.uncopied)
+        self.keys_at_risk.iter().filter(|risk| risk.uncopied)
     }
 
     /// The next step for the blocked nodes. `view` is the ring, if it could be read.
     fn advice(&self, view: Option<&RingView>) -> String {
         let ring = &self.ring;
-        let needs_all = |one: &&Blocked| view.is_some_and(|view| one.need >= view.rf);
+        let needs_all = |blocked: &&Blocked| view.is_some_and(|view| blocked.need >= view.rf);
         if let Some(Blocked { node, .. }) = self.blocked.first()
             && view.is_some_and(|view| view.exclusive)
         {
@@ -114,7 +114,7 @@ impl Answer {
                  with `annulus node drain {ring} {node}`"
             )
         } else if view.is_some_and(RingView::is_external)
-            && !self.blocked.iter().any(|one| needs_all(&one))
+            && !self.blocked.iter().any(|blocked| needs_all(&blocked))
         {
             format!(
                 "when the other stores have returned and caught up, mark them up or end their \
@@ -182,7 +182,8 @@ impl Render for Answer {
                 )?,
             }
         }
-        let lacks_quorum = |one: &&Blocked| self.uncopied().all(|keys| keys.node != one.node);
+        let lacks_quorum =
+            |blocked: &&Blocked| self.uncopied().all(|keys| keys.node != blocked.node);
         for one in self.blocked.iter().filter(lacks_quorum) {
             writeln!(
                 out,
@@ -228,7 +229,11 @@ pub async fn run(
     };
     let answer = Answer::new(ring, response);
     render::print(global.output, &answer)?;
-    let blocked: Vec<&str> = answer.blocked.iter().map(|one| one.node.as_str()).collect();
+    let blocked: Vec<&str> = answer
+        .blocked
+        .iter()
+        .map(|blocked| blocked.node.as_str())
+        .collect();
     if !blocked.is_empty() {
         let view = ring_view(admin, ring).await.ok();
         return Err(Failure::refused(

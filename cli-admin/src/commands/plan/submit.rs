@@ -117,7 +117,7 @@ pub async fn wait_for_all(
                     .await
                     .map(RingView::from);
                 let all = ring.iter().flat_map(|ring| &ring.changes);
-                let own = Vec::from_iter(all.filter(|one| changes.contains(&one.id.0)));
+                let own = Vec::from_iter(all.filter(|change| changes.contains(&change.id.0)));
                 return Err(progress::aborted_by_leader(&own, name).unwrap_or(failure));
             }
         }

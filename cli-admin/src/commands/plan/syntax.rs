@@ -146,7 +146,10 @@ fn change(kind: &str, word: &str, flags: &ConfirmArgs) -> Result<Change> {
             accept,
         }),
         "replication" => {
-            let numbers: Vec<u32> = word.split('/').map_while(|one| one.parse().ok()).collect();
+            let numbers: Vec<u32> = word
+                .split('/')
+                .map_while(|number| number.parse().ok())
+                .collect();
             let [rf, w, r] = numbers[..] else {
                 return Err(invalid(&"expected RF/W/R, such as 5/3/3"));
             };
@@ -278,7 +281,8 @@ mod tests {
         ];
         for verb in VERBS {
             assert!(
-                all.iter().any(|one| one.split(' ').next() == Some(verb)),
+                all.iter()
+                    .any(|example| example.split(' ').next() == Some(verb)),
                 "{verb} is not tried"
             );
         }

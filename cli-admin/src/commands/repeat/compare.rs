@@ -80,7 +80,9 @@ fn ring(command: &RingCommand, reason: &str, view: &RingView) -> Option<Repeat> 
         (RingCommand::Convert(args), "Repartitioning") => {
             // The repartition may have finished since the rejection.
             let running = view.repartition.as_ref();
-            let target = running.map_or((&view.hash, view.seed.0), |one| (&one.hash, one.seed.0));
+            let target = running.map_or((&view.hash, view.seed.0), |repartition| {
+                (&repartition.hash, repartition.seed.0)
+            });
             let hash = args.hash.as_ref().unwrap_or(&view.hash);
             let seed = args.seed.unwrap_or(view.seed.0);
             if (hash, seed) != target || (args.hash.is_none() && args.seed.is_none()) {

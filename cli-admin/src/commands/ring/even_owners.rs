@@ -76,7 +76,11 @@ async fn until_even(admin: &AdminClient, ring: &RingName, generation: u64) -> Re
                 format!("run `annulus ring even-owners {ring}` again"),
             ));
         }
-        if view.external.as_ref().is_none_or(|it| !it.evens_owners) {
+        if view
+            .external
+            .as_ref()
+            .is_none_or(|external| !external.evens_owners)
+        {
             let mut conditions = view.conditions.iter();
             return match conditions.find(|found| found.code() == Some(Code::OwnersUneven)) {
                 Some(uneven) => Err(Failure::failed(&uneven.message, "")),

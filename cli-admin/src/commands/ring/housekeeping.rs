@@ -104,14 +104,16 @@ async fn set_warm_up(admin: &AdminClient, args: &SetArgs) -> Result<v1::Mutation
     let found = admin.ring(&args.ring, Read::Linearizable).await?.warm_up;
     let limit_ms = args
         .warm_up
-        .map_or(found.map(|it| it.limit_ms), |limit| limit.0);
+        .map_or(found.map(|warm_up| warm_up.limit_ms), |limit| limit.0);
     if limit_ms.is_none() && args.hit_ratio > Some(0) {
         return Err(Failure::usage(
             "--hit-ratio needs a cache ring with a warm-up",
             "give a time limit too, as in --warm-up 10m",
         ));
     }
-    let hit_ratio = args.hit_ratio.or(found.map(|it| it.hit_ratio_permille));
+    let hit_ratio = args
+        .hit_ratio
+        .or(found.map(|warm_up| warm_up.hit_ratio_permille));
     warm_up::set(admin, &args.ring, limit_ms, hit_ratio.unwrap_or(0)).await
 }
 

@@ -73,7 +73,7 @@ pub(super) async fn bootstrap(
 /// The next step if the servers refuse `map`. Two of the causes may lie outside the file.
 fn next_if_refused(map: &Map, ring: &v1::RingStatus, used_slots: Option<u32>) -> String {
     let mut nodes = map.rows.iter().flat_map(|row| &row.nodes);
-    if nodes.any(|node| ring.nodes.iter().all(|one| one.node_id != *node)) {
+    if nodes.any(|node| ring.nodes.iter().all(|known| known.node_id != *node)) {
         return "`annulus node list RING` shows the declared nodes".to_owned();
     }
     let listed: usize = map.rows.iter().map(|row| slots::count(&row.slots)).sum();
@@ -94,7 +94,7 @@ fn is_current(row: &v1::slot_map::Row, snapshot: &Snapshot) -> bool {
         let members = table
             .list(slot)
             .iter()
-            .filter_map(|one| snapshot.member_by_handle(*one));
+            .filter_map(|handle| snapshot.member_by_handle(*handle));
         members.map(|member| member.node_id.as_str())
     };
     let mut slots = row

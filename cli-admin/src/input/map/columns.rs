@@ -187,7 +187,7 @@ fn is_reformatted(cell: &str) -> bool {
 
 /// A column's name without an ending as in `nodes`, `node_id` or `node2`.
 fn stem(name: &str) -> &str {
-    let name = name.trim_end_matches(|it: char| it.is_ascii_digit());
+    let name = name.trim_end_matches(|character: char| character.is_ascii_digit());
     let stems = ["s", "id", "name", "number"].map(|ending| name.strip_suffix(ending));
     stems.into_iter().flatten().next().unwrap_or(name)
 }
@@ -207,7 +207,7 @@ fn is_footer(row: &Row) -> bool {
 
 /// The items of a list in one cell, which may be a database's array.
 fn items(cell: &str) -> impl Iterator<Item = &str> {
-    let separates = |it: char| it.is_whitespace() || ",;|{}[]\"'".contains(it);
+    let separates = |character: char| character.is_whitespace() || ",;|{}[]\"'".contains(character);
     cell.split(separates).filter(|item| !item.is_empty())
 }
 

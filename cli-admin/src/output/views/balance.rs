@@ -146,11 +146,11 @@ impl BalanceView {
             share: node.share,
             slow: node.slow,
         });
-        let moves = status.moves.into_iter().map(|one| SlotMoveView {
-            slot: one.slot,
-            from: one.from,
-            to: one.to,
-            load: one.load,
+        let moves = status.moves.into_iter().map(|slot_move| SlotMoveView {
+            slot: slot_move.slot,
+            from: slot_move.from,
+            to: slot_move.to,
+            load: slot_move.load,
         });
         let rounds = status.rounds.into_iter().map(|round| RoundView {
             id: round.id.into(),

@@ -143,7 +143,12 @@ impl ExternalView {
                 "  moves       {count} with a task left; see `annulus move list {ring}`"
             )?;
         }
-        if let Some(ms) = self.moves.iter().filter_map(|one| one.fenced_ms).max() {
+        if let Some(ms) = self
+            .moves
+            .iter()
+            .filter_map(|slot_move| slot_move.fenced_ms)
+            .max()
+        {
             writeln!(
                 out,
                 "  fenced      {} slot(s), for {}",

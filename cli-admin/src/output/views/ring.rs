@@ -196,7 +196,9 @@ impl RingView {
     #[must_use]
     pub fn condition(&self, code: Code, node: &str) -> Option<&ConditionView> {
         let mut conditions = self.conditions.iter();
-        conditions.find(|one| one.code() == Some(code) && one.node.as_deref() == Some(node))
+        conditions.find(|condition| {
+            condition.code() == Some(code) && condition.node.as_deref() == Some(node)
+        })
     }
 
     /// Whether the ring can refill a node that has lost its disk. A cache starts cold instead.
@@ -210,10 +212,13 @@ impl RingView {
     /// directory may hold the only copy of some writes.
     #[must_use]
     pub fn suggests_rebuild(&self, node: &NodeView) -> bool {
-        let is_needed = self.conditions.iter().any(|one| match one.code() {
-            Some(Code::ReplicaUntrusted | Code::ReplicaLost) => true,
-            code => code.is_some_and(Code::is_outage) && !one.recoverable,
-        });
+        let is_needed = self
+            .conditions
+            .iter()
+            .any(|condition| match condition.code() {
+                Some(Code::ReplicaUntrusted | Code::ReplicaLost) => true,
+                code => code.is_some_and(Code::is_outage) && !condition.recoverable,
+            });
         self.can_rebuild() && node.replica_ranges > 0 && (self.mode() == Mode::Cache || !is_needed)
     }
 
@@ -236,20 +241,25 @@ impl RingView {
     /// Whether the running transition is the load balancer's.
     #[must_use]
     pub fn is_balancing(&self) -> bool {
-        self.transition.as_ref().is_some_and(|one| one.balances)
+        self.transition
+            .as_ref()
+            .is_some_and(|transition| transition.balances)
     }
 
     /// The running transition, unless it is the load balancer's.
     #[must_use]
     pub fn change_transition(&self) -> Option<&TransitionView> {
-        self.transition.as_ref().filter(|one| !one.balances)
+        self.transition
+            .as_ref()
+            .filter(|transition| !transition.balances)
     }
 
     /// Whether slots have switched to `joiner`, so that an abort of its join would have to move them back.
     #[must_use]
     pub fn has_switched_to(&self, joiner: &NodeView) -> bool {
         let transition = self.change_transition();
-        let is_late = transition.is_some_and(|one| one.step >= annulus_ring::Step::Switched as u32);
+        let is_late = transition
+            .is_some_and(|transition| transition.step >= annulus_ring::Step::Switched as u32);
         joiner.member && (is_late || joiner.state == NodeState::Active || joiner.owned_ranges > 0)
     }
 
@@ -350,7 +360,11 @@ impl RingView {
         let listed = self.listed_nodes();
         for node in listed
             .iter()
-            .filter(|node| node.word.as_ref().is_some_and(|it| *it != Liveness::Up))
+            .filter(|node| {
+                node.word
+                    .as_ref()
+                    .is_some_and(|liveness| *liveness != Liveness::Up)
+            })
             .chain(listed.iter().filter(|node| {
                 // Liveness is absent in a follower's response and for non-members.
                 node.word.is_none() && (node.down || node.linked == Some(false))
@@ -397,7 +411,7 @@ impl RingView {
             )?;
         }
         load::write_summary(out, "  ", &self.nodes, &self.skew)?;
-        if let Some(balance) = self.balance.as_ref().filter(|one| !one.is_off()) {
+        if let Some(balance) = self.balance.as_ref().filter(|balance| !balance.is_off()) {
             writeln!(out, "  balance     {}", balance.sentence())?;
         }
         tls::write_nodes(out, &self.nodes)?;
@@ -443,7 +457,10 @@ impl RingView {
                 "  note        {node} is down; if it has lost its disk, run `annulus node rebuild {ring} {node}`"
             )?;
         }
-        let waits = self.transition.iter().flat_map(|one| &one.waiting_for);
+        let waits = self
+            .transition
+            .iter()
+            .flat_map(|transition| &transition.waiting_for);
         self.warnings
             .iter()
             .filter(|warning| !waits.clone().any(|shown| shown == *warning))
@@ -494,7 +511,7 @@ impl Render for RingView {
         if let Some(window_ms) = self.safety_window_ms {
             writeln!(out, "  isolation   safety window {}", span(window_ms.0))?;
         }
-        if let Some(balance) = self.balance.as_ref().filter(|one| one.is_off()) {
+        if let Some(balance) = self.balance.as_ref().filter(|balance| balance.is_off()) {
             writeln!(out, "  balance     {}", balance.sentence())?;
         }
         if !self.changes.is_empty() {

@@ -97,8 +97,12 @@ pub(super) async fn run(global: &Global, args: MigrateArgs) -> Result {
         .with_added_columns(args.add_columns);
     let mut shards = checked_shards(&migration, &args, ring.as_ref()).await?;
     if args.dry_run {
-        for shard in shards.iter().filter(|it| !skips(&args, it)) {
-            let words = Vec::from_iter(command_line(&args, shard).iter().map(|it| shell_word(it)));
+        for shard in shards.iter().filter(|shard| !skips(&args, shard)) {
+            let words = Vec::from_iter(
+                command_line(&args, shard)
+                    .iter()
+                    .map(|word| shell_word(word)),
+            );
             report.say(format!("{}: would run {}", shard.address, words.join(" ")));
         }
         return report.end(addresses);
@@ -159,8 +163,8 @@ fn unfinished(error: SetupError, config: &TablesFile, args: &MigrateArgs) -> Fai
 }
 
 fn addresses(args: &MigrateArgs, ring: Option<&Ring>) -> Result<Vec<String>> {
-    let nodes = ring.iter().flat_map(|it| &it.status.nodes);
-    let mut addresses = Vec::from_iter(nodes.map(|it| it.endpoint.clone()));
+    let nodes = ring.iter().flat_map(|ring| &ring.status.nodes);
+    let mut addresses = Vec::from_iter(nodes.map(|node| node.endpoint.clone()));
     for address in args.shard.iter().map(ToString::to_string) {
         if !addresses.contains(&address) {
             addresses.push(address);
@@ -169,7 +173,7 @@ fn addresses(args: &MigrateArgs, ring: Option<&Ring>) -> Result<Vec<String>> {
     match args
         .skip
         .iter()
-        .find(|it| !addresses.contains(&it.to_string()))
+        .find(|skipped| !addresses.contains(&skipped.to_string()))
     {
         Some(other) => Err(Failure::usage(
             format!(
@@ -187,7 +191,9 @@ fn addresses(args: &MigrateArgs, ring: Option<&Ring>) -> Result<Vec<String>> {
 }
 
 fn skips(args: &MigrateArgs, shard: &MigrationShard) -> bool {
-    args.skip.iter().any(|it| it.to_string() == shard.address)
+    args.skip
+        .iter()
+        .any(|skipped| skipped.to_string() == shard.address)
 }
 
 /// In the order in which to migrate them.
@@ -197,10 +203,10 @@ async fn checked_shards(
     ring: Option<&Ring>,
 ) -> Result<Vec<MigrationShard>> {
     let mut shards = migration.shards().await.map_err(failure)?;
-    shards.sort_by_key(|it| it.is_writer == args.writer_last);
+    shards.sort_by_key(|shard| shard.is_writer == args.writer_last);
     for shard in &shards {
         if let Some(ring) = &shard.ring
-            && args.ring.as_ref().is_none_or(|it| it.as_str() != ring)
+            && args.ring.as_ref().is_none_or(|name| name.as_str() != ring)
         {
             return Err(Failure::refused(
                 format!(
@@ -213,12 +219,13 @@ async fn checked_shards(
     }
     let holders = shards
         .iter()
-        .filter(|it| it.old_slots > 0 && !skips(args, it));
-    let holders = Vec::from_iter(holders.map(|it| format!("{} has {}", it.address, it.old_slots)));
+        .filter(|shard| shard.old_slots > 0 && !skips(args, shard));
+    let holders =
+        Vec::from_iter(holders.map(|shard| format!("{} has {}", shard.address, shard.old_slots)));
     if holders.is_empty() || args.with_old_rows {
         return Ok(shards);
     }
-    let advice = match ring.and_then(|it| it.status.paused.as_deref()) {
+    let advice = match ring.and_then(|ring| ring.status.paused.as_deref()) {
         Some(PAUSE_REASON) => {
             "pass --with-old-rows to finish the earlier run, whose pause holds the deletions"
         }
@@ -264,8 +271,8 @@ async fn run_program(
     ring: Option<&Ring>,
 ) -> Result {
     let (line, (host, port)) = (command_line(args, shard), host_and_port(shard));
-    let mut nodes = ring.iter().flat_map(|it| &it.status.nodes);
-    let node = nodes.find(|it| it.endpoint == shard.address);
+    let mut nodes = ring.iter().flat_map(|ring| &ring.status.nodes);
+    let node = nodes.find(|node| node.endpoint == shard.address);
     let options = std::env::var("PGOPTIONS").unwrap_or_default() + " " + &shard.options;
     let mut command = Command::new(&line[0]);
     // Either would take precedence over PGHOST.
@@ -280,7 +287,7 @@ async fn run_program(
         ("PGOPTIONS", options.trim_start()),
         (
             "ANNULUS_SHARD",
-            node.map_or(&shard.address, |it| &it.node_id),
+            node.map_or(&shard.address, |node| &node.node_id),
         ),
         ("ANNULUS_SHARD_ADDRESS", &shard.address),
     ]);
@@ -306,7 +313,7 @@ fn how_to_continue(done: &[&str], ring: Option<&Ring>) -> String {
         _ => format!(
             "The program has finished on {}. If it must not run there twice, add{}",
             done.join(", "),
-            String::from_iter(done.iter().map(|it| format!(" --skip {it}")))
+            String::from_iter(done.iter().map(|address| format!(" --skip {address}")))
         ),
     };
     if ring.is_some() {
@@ -357,11 +364,11 @@ impl Ring {
                 "check the rows of the slots that have moved, and run the command again",
             ));
         }
-        let is_new = |it: &&v1::NodeStatus| {
+        let is_new = |current: &&v1::NodeStatus| {
             self.status
                 .nodes
                 .iter()
-                .all(|old| old.endpoint != it.endpoint)
+                .all(|old| old.endpoint != current.endpoint)
         };
         match now.nodes.iter().find(is_new) {
             Some(node) => Err(Failure::failed(
@@ -400,10 +407,10 @@ impl Ring {
                 ring: self.name.to_string(),
             };
             let moves = self.admin.list_moves(request).await?.moves;
-            let is_switching = |it: &&v1::MoveStatus| {
-                it.fenced_ms.is_some()
-                    || it.task == "activate"
-                    || it.task == "fence" && it.state == "claimed"
+            let is_switching = |slot_move: &&v1::MoveStatus| {
+                slot_move.fenced_ms.is_some()
+                    || slot_move.task == "activate"
+                    || slot_move.task == "fence" && slot_move.state == "claimed"
             };
             let Some(running) = moves.iter().find(is_switching) else {
                 return Ok(());

@@ -73,7 +73,7 @@ pub(super) async fn run(global: &Global, args: PrepareArgs) -> Result {
         report.say(format!("{address}: would declare it as {node}"));
         return report.end(vec![address]);
     }
-    if status.nodes.iter().all(|it| it.node_id != node) {
+    if status.nodes.iter().all(|known| known.node_id != node) {
         let request = v1::DeclareNodeRequest {
             ring: ring.to_string(),
             node: node.clone(),
@@ -94,10 +94,10 @@ pub(super) async fn run(global: &Global, args: PrepareArgs) -> Result {
 fn others(status: &v1::RingStatus, args: &PrepareArgs) -> Result<Vec<String>> {
     let (ring, node, address) = (&args.ring, args.node.as_str(), args.server.to_string());
     let mut nodes = Vec::from_iter(&status.nodes);
-    nodes.retain(|it| (&*it.node_id, &it.endpoint) != (node, &address));
+    nodes.retain(|known| (&*known.node_id, &known.endpoint) != (node, &address));
     if let Some(other) = nodes
         .iter()
-        .find(|it| it.node_id == node || it.endpoint == address)
+        .find(|known| known.node_id == node || known.endpoint == address)
     {
         return Err(Failure::refused(
             format!(
@@ -108,19 +108,21 @@ fn others(status: &v1::RingStatus, args: &PrepareArgs) -> Result<Vec<String>> {
         ));
     }
     let from = args.from.as_ref().map(ToString::to_string);
-    let is_source = |it: &&v1::NodeStatus| match &from {
-        Some(from) => it.endpoint == *from,
-        None => it.member && it.availability() == v1::Availability::Up,
+    let is_source = |known: &&v1::NodeStatus| match &from {
+        Some(from) => known.endpoint == *from,
+        None => known.member && known.availability() == v1::Availability::Up,
     };
     let Some(source) = nodes.iter().position(is_source) else {
         return Err(Failure::refused(
             format!(
                 "ring {ring} has no {} to take the schema from",
-                from.map_or("member".to_owned(), |it| format!("node at {it}"))
+                from.map_or("member".to_owned(), |endpoint| format!(
+                    "node at {endpoint}"
+                ))
             ),
             "`annulus node list RING` shows its nodes; the first shard needs `install` and `ring bootstrap` instead",
         ));
     };
     nodes.swap(0, source);
-    Ok(nodes.iter().map(|it| it.endpoint.clone()).collect())
+    Ok(nodes.iter().map(|known| known.endpoint.clone()).collect())
 }

@@ -203,7 +203,9 @@ impl<'a> Membership<'a> {
                 let last = rejoin::last_done(ring, self.node.as_str());
                 ring.exclusive
                     || (has_hooks
-                        && last.is_some_and(|one| ChangeKind::of(&one.kind) == ChangeKind::Drain))
+                        && last.is_some_and(|change| {
+                            ChangeKind::of(&change.kind) == ChangeKind::Drain
+                        }))
             };
             let ring = self.admin.ring(self.ring, Read::Linearizable).await;
             // An operator has just rebuilt such a node, and `annulus check` must show when that has succeeded.
@@ -211,8 +213,8 @@ impl<'a> Membership<'a> {
                 let mut nodes = ring
                     .nodes
                     .iter()
-                    .filter(|one| one.node_id == self.node.as_str());
-                nodes.any(|one| one.member && one.state() == v1::MemberState::Active)
+                    .filter(|known| known.node_id == self.node.as_str());
+                nodes.any(|known| known.member && known.state() == v1::MemberState::Active)
             };
             if !ring.as_ref().is_ok_and(is_clean) {
                 let message = "this node may have been a member before; if its service has kept state from that time, \
@@ -321,7 +323,7 @@ impl<'a> Membership<'a> {
             Step::Follow(change) => *followed = Some(change),
             // A node that left the ring in its absence may have no view, so it cannot call `lost` before it exits.
             Step::End(Identity::Delete) if followed.is_none() && !ring.exclusive => {
-                if ring.nodes.iter().all(|one| one.node_id != own.0) {
+                if ring.nodes.iter().all(|known| known.node_id != own.0) {
                     self.outdated.record()?;
                 }
             }
@@ -338,9 +340,13 @@ fn next_step(
     followed: Option<u64>,
     aborted: bool,
 ) -> Step {
-    let followed = ring.changes.iter().find(|one| Some(one.id) == followed);
-    let aborts_join = followed.is_some_and(|one| ChangeKind::of(&one.kind) == ChangeKind::Join);
-    let Some(listed) = ring.nodes.iter().find(|one| one.node_id == node) else {
+    let followed = ring
+        .changes
+        .iter()
+        .find(|change| Some(change.id) == followed);
+    let aborts_join =
+        followed.is_some_and(|change| ChangeKind::of(&change.kind) == ChangeKind::Join);
+    let Some(listed) = ring.nodes.iter().find(|known| known.node_id == node) else {
         return Step::End(
             match rejoin::last_done(ring, node).is_some_and(rejoin::is_automatic) {
                 _ if aborts_join => Identity::Delete,
@@ -353,9 +359,9 @@ fn next_step(
         return Step::End(Identity::Keep);
     }
     let open = |kind: ChangeKind| {
-        let mut own =
-            (ring.changes.iter()).filter(|one| one.kind == kind.as_str() && one.node == node);
-        own.find(|one| matches!(one.state(), ChangeState::Queued | ChangeState::Running))
+        let mut own = (ring.changes.iter())
+            .filter(|change| change.kind == kind.as_str() && change.node == node);
+        own.find(|change| matches!(change.state(), ChangeState::Queued | ChangeState::Running))
     };
     let has_slots = listed.owned_ranges > 0 || listed.state() == MemberState::Active;
     match (open(ChangeKind::Drain), open(ChangeKind::Join)) {
@@ -366,8 +372,9 @@ fn next_step(
         _ if !listed.member => Step::End(Identity::Delete),
         // It stays a member until its agent has released the retained replicas.
         _ if listed.state() == MemberState::Draining => Step::Wait,
-        _ if followed.is_some_and(|one| {
-            ChangeKind::of(&one.kind) == ChangeKind::Drain && one.state() == ChangeState::Aborted
+        _ if followed.is_some_and(|change| {
+            ChangeKind::of(&change.kind) == ChangeKind::Drain
+                && change.state() == ChangeState::Aborted
         }) =>
         {
             Step::Aborted

@@ -146,7 +146,7 @@ async fn check(
     };
     for case in Case::ALL {
         let name = case.as_str();
-        if !args.only.is_empty() && !args.only.iter().any(|it| it == name) {
+        if !args.only.is_empty() && !args.only.iter().any(|wanted| wanted == name) {
             report.not_checked.push(format!("the case {name}"));
             continue;
         }
@@ -160,7 +160,12 @@ async fn check(
         report.cases.push(result);
     }
     render::print(global.output, &report)?;
-    match report.cases.iter().filter(|it| it.error.is_some()).count() {
+    match report
+        .cases
+        .iter()
+        .filter(|case| case.error.is_some())
+        .count()
+    {
         0 => Ok(()),
         failed => Err(Failure::failed(
             format!("{failed} of {} cases failed", report.cases.len()),

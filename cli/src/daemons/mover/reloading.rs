@@ -62,7 +62,7 @@ impl Reloading {
             loaded.problem = match self.settings.load() {
                 Ok(mover) => {
                     tracing::info!(path = %path.display(), "loaded the changed tables file");
-                    loaded.movers.retain(|it| Arc::strong_count(it) > 1);
+                    loaded.movers.retain(|mover| Arc::strong_count(mover) > 1);
                     loaded.movers.push_front(mover);
                     None
                 }
@@ -90,7 +90,7 @@ impl Perform for Reloading {
             .lock()
             .movers
             .iter()
-            .find_map(|it| it.progress(task))
+            .find_map(|mover| mover.progress(task))
     }
 
     fn size_interval(&self) -> Option<Duration> {

@@ -103,7 +103,7 @@ fn owners(client: &Client) -> Vec<Member> {
     let owners = BTreeSet::from_iter(slots.filter_map(|slot| lookup.sets(slot).owner()));
     let members = owners.into_iter().filter_map(|owner| lookup.member(owner));
     members
-        .filter(|it| it.availability == Availability::Up)
+        .filter(|member| member.availability == Availability::Up)
         .cloned()
         .collect()
 }

@@ -52,10 +52,10 @@ pub async fn run(
     let hint = "write one line per store, such as db1,10.0.0.1:5432,z1";
     let stores = table::read(path, hint, stores::parse)?;
     let (task, members) = survey_task(&global.admin()?, ring).await?;
-    let is_known = |store: &Store| task.members.iter().any(|one| one.node == store.node);
+    let is_known = |store: &Store| task.members.iter().any(|member| member.node == store.node);
     if let Some(store) = stores
         .iter()
-        .find(|one| one.zone.is_none() && !is_known(one))
+        .find(|store| store.zone.is_none() && !is_known(store))
     {
         let message = format!(
             "the servers do not know {}, so its line needs a zone",
@@ -105,7 +105,7 @@ fn unlisted(task: &Task, members: &[String], surveys: &Surveys) -> Vec<String> {
     for member in task
         .members
         .iter()
-        .filter(|one| members.contains(&one.node))
+        .filter(|member| members.contains(&member.node))
     {
         named.insert(
             &member.node,

@@ -175,7 +175,10 @@ async fn settle(cluster: &mut Cluster, ring: &RingName) -> Result {
             );
         }
         if since.elapsed() > MOVE_LIMIT {
-            let error = external.moves.iter().find_map(|one| one.error.as_deref());
+            let error = external
+                .moves
+                .iter()
+                .find_map(|slot_move| slot_move.error.as_deref());
             let message = format!(
                 "no slot has moved for {MOVE_LIMIT:?}: {}",
                 error.unwrap_or("no task has failed")

@@ -54,11 +54,11 @@ impl Summary {
             transactions: writers.iter().map(Writer::deposits).sum(),
             slowest_ms: writers
                 .iter()
-                .map(|one| millis(one.slowest))
+                .map(|writer| millis(writer.slowest))
                 .max()
                 .unwrap_or(0),
-            lost: writers.iter().map(|one| one.lost).sum(),
-            wrong: writers.iter().map(|one| one.wrong).sum(),
+            lost: writers.iter().map(|writer| writer.lost).sum(),
+            wrong: writers.iter().map(|writer| writer.wrong).sum(),
         })
     }
 

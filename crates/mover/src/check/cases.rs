@@ -347,8 +347,8 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
 
     fn task_without(&mut self, unreachable: usize, kind: TaskKind) -> Task {
         let (task, node) = (self.task(kind, FIRST), self.member(unreachable).node);
-        with_member(&task, &node, |it| {
-            it.address.clone_from(&self.unreachable.0)
+        with_member(&task, &node, |member| {
+            member.address.clone_from(&self.unreachable.0)
         })
     }
 
@@ -372,7 +372,7 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
 
 /// Returns `task` with another name for `node`, at the same address.
 pub(super) fn as_stranger(task: &Task, node: &str) -> Task {
-    with_member(task, node, |it| it.node = "stranger".to_owned())
+    with_member(task, node, |member| member.node = "stranger".to_owned())
 }
 
 /// Returns `task` with every mention of `node` changed.
@@ -384,14 +384,14 @@ fn with_member(task: &Task, node: &str, change: impl Fn(&mut Member)) -> Task {
         .iter_mut()
         .chain(&mut task.source)
         .chain(&mut task.target);
-    for member in members.filter(|it| it.node == node) {
+    for member in members.filter(|member| member.node == node) {
         change(member);
         new_name.clone_from(&member.node);
     }
     let names = task
         .groups
         .iter_mut()
-        .flat_map(|it| it.old.iter_mut().chain(&mut it.new));
+        .flat_map(|group| group.old.iter_mut().chain(&mut group.new));
     for name in names.filter(|name| *name == node) {
         name.clone_from(&new_name);
     }

@@ -174,7 +174,7 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
         };
         let found = entries
             .iter()
-            .find(|it| it.slots.contains(&slot))
+            .find(|entry| entry.slots.contains(&slot))
             .unwrap_or(&unlisted);
         let mut fields = vec![("state", json!(found.state), json!(state.name()))];
         if MOVING.contains(&slot) {

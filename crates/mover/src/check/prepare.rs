@@ -123,8 +123,9 @@ impl<'a, M: Perform, P: Probe> Check<'a, M, P> {
             }) => Some(token),
             result => {
                 let entries = self.record(&task, result)?.entries.into_iter();
-                let used = entries.filter(|it| it.state != "absent" || it.activation.is_some());
-                used.map(|it| it.activation.unwrap_or_default()).max()
+                let used =
+                    entries.filter(|entry| entry.state != "absent" || entry.activation.is_some());
+                used.map(|entry| entry.activation.unwrap_or_default()).max()
             }
         };
         // One part suffices, because a broken mover may have truncated the other.

@@ -175,7 +175,7 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
         let target = usize::from(
             task.target
                 .as_ref()
-                .is_some_and(|it| it.node == self.member(SECOND).node),
+                .is_some_and(|target| target.node == self.member(SECOND).node),
         );
         let history = &mut self.history;
         match task.kind {

@@ -34,7 +34,7 @@ pub(super) fn find(program: PathBuf) -> Result<PathBuf, ProgramError> {
 fn search(name: &Path) -> Result<PathBuf, String> {
     let path = env::var_os("PATH").unwrap_or_default();
     let mut candidates = env::split_paths(&path).map(|dir| dir.join(name));
-    match candidates.find(|one| check_executable(one).is_ok()) {
+    match candidates.find(|path| check_executable(path).is_ok()) {
         Some(found) => Ok(found),
         None if name.is_file() => Err(format!(
             "it is not in PATH; for the file in this directory, write ./{}",

@@ -87,7 +87,9 @@ impl<P: Perform> Mover<P> {
         request.token = Some(audit.map.token.into());
         let report = self.performer.audit_report(&audit).await;
         let notices = report.notices.iter().take(MAX_NOTICES);
-        request.notices = notices.map(|it| one_line(it, MAX_TEXT_BYTES)).collect();
+        request.notices = notices
+            .map(|notice| one_line(notice, MAX_TEXT_BYTES))
+            .collect();
         let probe = |member: &Member| v1::store_probes::Probe {
             node: member.node.clone(),
             address: member.address.clone(),

@@ -101,7 +101,7 @@ impl<P: Perform> Mover<P> {
                 continue;
             };
             let began = Instant::now();
-            if began < due && map.members.iter().all(|it| nodes.contains(it)) {
+            if began < due && map.members.iter().all(|member| nodes.contains(member)) {
                 continue;
             }
             let sizes = timeout(ESTIMATE_TIMEOUT, self.performer.sizes(&map))
@@ -128,8 +128,8 @@ fn message(map: &Task, size: StoreSize) -> v1::StoreSize {
     let owned = map
         .groups
         .iter()
-        .filter(|it| it.new.first() == Some(&size.node));
-    let slots = Vec::from_iter(owned.flat_map(|it| it.slots.iter().copied()));
+        .filter(|group| group.new.first() == Some(&size.node));
+    let slots = Vec::from_iter(owned.flat_map(|group| group.slots.iter().copied()));
     v1::StoreSize {
         bytes: slots
             .iter()

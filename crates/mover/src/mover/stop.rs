@@ -43,7 +43,7 @@ impl<P: Perform> Mover<P> {
             let moves = admin.list_moves(v1::ListMovesRequest { ring }).await?.moves;
             let Some(fenced) = moves
                 .iter()
-                .find(|one| one.fenced_ms.is_some() && one.token.is_none())
+                .find(|slot_move| slot_move.fenced_ms.is_some() && slot_move.token.is_none())
             else {
                 return Ok(());
             };

@@ -321,7 +321,10 @@ impl Load {
     pub fn keys_to_check(&self) -> usize {
         let is_checked = self.is_checked();
         // Only a running load holds locks.
-        let histories = self.histories.iter().filter_map(|one| one.try_lock().ok());
+        let histories = self
+            .histories
+            .iter()
+            .filter_map(|history| history.try_lock().ok());
         histories.filter(|history| is_checked(history)).count()
     }
 

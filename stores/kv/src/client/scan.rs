@@ -229,7 +229,10 @@ impl Shared {
             }
             let started = Instant::now();
             let attempts = self.request(&target, &asked).await?;
-            if attempts.iter().any(|one| matches!(one, Attempt::Page(_))) {
+            if attempts
+                .iter()
+                .any(|attempt| matches!(attempt, Attempt::Page(_)))
+            {
                 backoff.reset();
             } else {
                 sleep(backoff.next_delay()).await;
@@ -364,7 +367,9 @@ impl Shared {
             return Ok(all_failed(&why));
         }
         let results = response.results.into_iter();
-        results.map(|one| self.classify(target, one)).collect()
+        results
+            .map(|result| self.classify(target, result))
+            .collect()
     }
 
     fn classify(&self, target: &Target, result: pb::PageResult) -> Result<Attempt, BackupError> {

@@ -82,7 +82,11 @@ impl ExportService {
             let page = self.read_store(place.slot, after, *room).await;
             let page = page.map_err(|cause| cause.at(node.epoch()))?;
             node.check_trusted(place.slot)?;
-            let payload: usize = page.records.iter().map(|one| one.payload_bytes()).sum();
+            let payload: usize = page
+                .records
+                .iter()
+                .map(|record| record.payload_bytes())
+                .sum();
             *room = match page.next {
                 Some(_) => 0,
                 None => room.saturating_sub(payload + page.records.len() * RECORD_OVERHEAD),

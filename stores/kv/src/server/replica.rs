@@ -77,8 +77,10 @@ impl Node {
         if has_all.map_err(refuse)? {
             return Ok(());
         }
-        let claim =
-            (self.store).claim_space(records.iter().map(|one| (&one.key, &one.value)), false);
+        let claim = (self.store).claim_space(
+            records.iter().map(|record| (&record.key, &record.value)),
+            false,
+        );
         let _claim = match claim {
             Err(error) if !needed => return Err(refuse(error.into())),
             claim => claim,

@@ -107,7 +107,7 @@ impl Write {
     pub fn needs_full_peer(&self, full: &FullPeers, view: &NodeView) -> bool {
         let (state, kind) = (self.state(), self.kind);
         (state.admission.as_ref())
-            .is_some_and(|one| full.are_needed(view, one, kind, &state.holders))
+            .is_some_and(|admission| full.are_needed(view, admission, kind, &state.holders))
     }
 
     /// Waits until the write is acknowledged, or fails with an unknown outcome.

@@ -181,7 +181,8 @@ impl Directory {
 
     /// The engines that have a folder here.
     pub fn engines(&self) -> impl Iterator<Item = EngineKind> {
-        let built_in = |kind: &EngineKind| BUILT_IN.iter().any(|one| one.name == kind.name);
+        let built_in =
+            |kind: &EngineKind| BUILT_IN.iter().any(|built_in| built_in.name == kind.name);
         let custom = self.engine.filter(|kind| !built_in(kind));
         let all = custom.into_iter().chain(BUILT_IN);
         all.filter(|kind| self.path.join(kind.name).exists())

@@ -157,7 +157,7 @@ fn write(store: &Store, path: &Path) -> Result<Downgrade, Failure> {
 }
 
 fn write_records(database: &Database, mut piece: Vec<(AreaId, Record)>) -> Result<(), redb::Error> {
-    piece.sort_unstable_by(|one, other| (one.0, &one.1.key).cmp(&(other.0, &other.1.key)));
+    piece.sort_unstable_by(|left, other| (left.0, &left.1.key).cmp(&(other.0, &other.1.key)));
     let txn = database.begin_write()?;
     let (mut records, mut versions) = (txn.open_table(RECORDS)?, txn.open_table(VERSIONS)?);
     for (id, record) in &piece {

@@ -23,7 +23,10 @@ impl FileSystem {
 /// The disk space that a file or a directory tree takes. What cannot be read counts as nothing.
 pub(crate) fn used_bytes(path: &Path) -> u64 {
     match path.read_dir() {
-        Ok(entries) => entries.flatten().map(|one| used_bytes(&one.path())).sum(),
+        Ok(entries) => entries
+            .flatten()
+            .map(|entry| used_bytes(&entry.path()))
+            .sum(),
         Err(_) => path.metadata().map_or(0, |file| file.blocks() * 512),
     }
 }

@@ -289,7 +289,7 @@ impl<'a> Batch<'a> {
         if running.known && running.sum.records == 0 {
             return Ok(true);
         }
-        let keys = Vec::from_iter(records.iter().map(|one| extent.record_key(&one.key)));
+        let keys = Vec::from_iter(records.iter().map(|record| extent.record_key(&record.key)));
         let ([first, .., last], true) = (
             &keys[..],
             keys.len() >= MIN_SCANNED_PAGE && keys.is_sorted(),

@@ -249,7 +249,7 @@ impl ReplicaReader {
     /// The keys and versions of the records above `from`.
     pub fn versions(self, from: Option<Position>) -> Versions {
         let records = self.above(from);
-        Box::new(records.map(|record| record.map(|one| (one.key, one.version))))
+        Box::new(records.map(|record| record.map(|found| (found.key, found.version))))
     }
 
     /// The replica's watermark and its records above `from`, or all of them if `from` is `None`.
@@ -387,7 +387,8 @@ pub(super) fn get(
 
 fn uncollected(floor: Option<Position>) -> impl Fn(&Result<Record, StoreError>) -> bool {
     move |record| {
-        let is_hidden = |one: &Record| is_collected(floor, (one.version, one.value.as_deref()));
+        let is_hidden =
+            |found: &Record| is_collected(floor, (found.version, found.value.as_deref()));
         !record.as_ref().is_ok_and(is_hidden)
     }
 }

@@ -72,19 +72,19 @@ pub(super) struct Verdict {
 
 impl Table {
     pub fn column(&self, name: &str) -> Option<&Column> {
-        self.columns.iter().find(|it| it.name == name)
+        self.columns.iter().find(|column| column.name == name)
     }
 
     fn requires(&self, key: &Key) -> bool {
         let mut columns = key.columns.iter();
-        columns.all(|(name, _)| self.column(name).is_some_and(|it| it.is_required))
+        columns.all(|(name, _)| self.column(name).is_some_and(|column| column.is_required))
     }
 
     /// Whether a column's name says that it points to this table, as `org_id` does for `shop_orgs`.
     fn is_named_by(&self, column: &str) -> bool {
         let plain = |text: &str| text.to_lowercase().replace('_', "");
         let column = plain(column);
-        let Some(stem) = column.strip_suffix("id").filter(|it| !it.is_empty()) else {
+        let Some(stem) = column.strip_suffix("id").filter(|stem| !stem.is_empty()) else {
             return false;
         };
         let plurals = [
@@ -93,7 +93,7 @@ impl Table {
             format!("{stem}es"),
             format!("{}ies", stem.trim_end_matches('y')),
         ];
-        let unprefixed = self.name.split_once('_').map(|it| it.1);
+        let unprefixed = self.name.split_once('_').map(|parts| parts.1);
         let mut names = [Some(&*self.name), unprefixed].into_iter().flatten();
         names.any(|name| plurals.contains(&plain(name)))
     }
@@ -141,7 +141,7 @@ pub(super) fn classify(tables: &[Table], root: &Table, tenant: &Column) -> Vec<V
     Vec::from_iter(
         tables
             .iter()
-            .map(|it| verdict(it).unwrap_or_else(|| schema.unrelated(it))),
+            .map(|table| verdict(table).unwrap_or_else(|| schema.unrelated(table))),
     )
 }
 
@@ -166,8 +166,8 @@ impl<'a> Schema<'a> {
         let open = self
             .tables
             .iter()
-            .filter(|it| !self.verdicts.contains_key(&it.id));
-        let found = Vec::from_iter(open.filter_map(|it| Some((it.id, rule(self, it)?))));
+            .filter(|table| !self.verdicts.contains_key(&table.id));
+        let found = Vec::from_iter(open.filter_map(|table| Some((table.id, rule(self, table)?))));
         let has_found = !found.is_empty();
         self.verdicts.extend(found);
         has_found
@@ -202,7 +202,7 @@ impl<'a> Schema<'a> {
     }
 
     fn table(&self, id: u32) -> Option<&'a Table> {
-        self.tables.iter().find(|it| it.id == id)
+        self.tables.iter().find(|table| table.id == id)
     }
 
     fn tenant_of(&self, id: u32) -> Option<&str> {
@@ -229,7 +229,7 @@ impl<'a> Schema<'a> {
     fn uses(&self, name: &str) -> usize {
         let tenants = self.verdicts.keys().filter_map(|id| self.tenant_of(*id));
         tenants
-            .filter(|it| *it == name && !it.eq_ignore_ascii_case("id"))
+            .filter(|tenant| *tenant == name && !tenant.eq_ignore_ascii_case("id"))
             .count()
     }
 
@@ -243,9 +243,9 @@ impl<'a> Schema<'a> {
     /// The name for a tenant column that the fixes will add.
     fn usual_name(&self) -> String {
         let tenants = self.verdicts.keys().filter_map(|id| self.tenant_of(*id));
-        let usual = tenants.min_by_key(|it| (Reverse(self.uses(it)), *it));
+        let usual = tenants.min_by_key(|tenant| (Reverse(self.uses(tenant)), *tenant));
         usual
-            .filter(|it| self.uses(it) > 0)
+            .filter(|tenant| self.uses(tenant) > 0)
             .unwrap_or("tenant_id")
             .to_owned()
     }
@@ -255,37 +255,45 @@ impl<'a> Schema<'a> {
         let named = table
             .columns
             .iter()
-            .filter(|it| self.is_named_like_tenant(it));
+            .filter(|candidate| self.is_named_like_tenant(candidate));
         // A null in a column of another name, such as `last_org_id`, is no sign of ownership.
-        let mut candidates =
-            Vec::from_iter(named.chain(paired.iter().copied().filter(|it| it.is_required)));
-        candidates.sort_by_key(|it| !it.is_required);
+        let mut candidates = Vec::from_iter(
+            named.chain(
+                paired
+                    .iter()
+                    .copied()
+                    .filter(|candidate| candidate.is_required),
+            ),
+        );
+        candidates.sort_by_key(|candidate| !candidate.is_required);
         let column = *candidates.first()?;
         let class = Class::Sharded(column.name.clone());
         let name = &column.name;
-        Some(match paired.iter().find(|it| it.name != *name) {
-            Some(other) => doubtful(
-                class,
-                format!(
-                    "both {name} and {} hold a tenant, and a row moves with only one",
-                    other.name
+        Some(
+            match paired.iter().find(|candidate| candidate.name != *name) {
+                Some(other) => doubtful(
+                    class,
+                    format!(
+                        "both {name} and {} hold a tenant, and a row moves with only one",
+                        other.name
+                    ),
                 ),
-            ),
-            None if !column.is_required => doubtful(
-                class,
-                format!(
-                    "{name} holds a tenant but allows NULL. If its rows belong to no tenant, it is a [[reference]]"
+                None if !column.is_required => doubtful(
+                    class,
+                    format!(
+                        "{name} holds a tenant but allows NULL. If its rows belong to no tenant, it is a [[reference]]"
+                    ),
                 ),
-            ),
-            None if paired.is_empty() => {
-                let reason = format!("{name} has the name and type of the tenant column");
-                match self.doubt_about_name(table, name) {
-                    Some(doubt) => doubtful(class, format!("{reason}, but {doubt}")),
-                    None => certain(class, reason),
+                None if paired.is_empty() => {
+                    let reason = format!("{name} has the name and type of the tenant column");
+                    match self.doubt_about_name(table, name) {
+                        Some(doubt) => doubtful(class, format!("{reason}, but {doubt}")),
+                        None => certain(class, reason),
+                    }
                 }
-            }
-            None => certain(class, format!("a foreign key makes {name} a tenant")),
-        })
+                None => certain(class, format!("a foreign key makes {name} a tenant")),
+            },
+        )
     }
 
     /// Why a column with the name of another table's tenant column may hold something else.
@@ -305,8 +313,8 @@ impl<'a> Schema<'a> {
         let mut keys = table
             .keys
             .iter()
-            .filter(|it| self.tenant_of(it.parent).is_some());
-        self.table(keys.find(|it| table.requires(it) == is_required)?.parent)
+            .filter(|key| self.tenant_of(key.parent).is_some());
+        self.table(keys.find(|key| table.requires(key) == is_required)?.parent)
     }
 
     fn by_required_parent(&self, table: &Table) -> Option<Verdict> {
@@ -318,8 +326,9 @@ impl<'a> Schema<'a> {
     }
 
     fn by_referrer(&self, table: &Table) -> Option<Verdict> {
-        let referrer = self.tables.iter().find(|it| {
-            self.verdicts.contains_key(&it.id) && it.keys.iter().any(|key| key.parent == table.id)
+        let referrer = self.tables.iter().find(|other| {
+            self.verdicts.contains_key(&other.id)
+                && other.keys.iter().any(|key| key.parent == table.id)
         })?;
         let reason = format!("{referrer} points to it, so every shard needs its rows");
         Some(match self.sharded_parent(table, false) {
@@ -338,7 +347,7 @@ impl<'a> Schema<'a> {
         let name = self
             .paired(table)
             .first()
-            .map_or_else(|| self.usual_name(), |it| it.name.clone());
+            .map_or_else(|| self.usual_name(), |column| column.name.clone());
         let reason = format!(
             "its foreign key to {parent} allows NULL, so some rows may have no tenant. Fill {name} in every row, or drop that key"
         );
@@ -349,7 +358,7 @@ impl<'a> Schema<'a> {
         let is_shared = |key: &&Key| {
             self.verdicts
                 .get(&key.parent)
-                .is_some_and(|it| it.class == Class::Shared)
+                .is_some_and(|verdict| verdict.class == Class::Shared)
         };
         let parent = self.table(table.keys.iter().find(is_shared)?.parent)?;
         Some(doubtful(
@@ -370,12 +379,12 @@ impl<'a> Schema<'a> {
         let sharded = self
             .tables
             .iter()
-            .filter(|it| self.tenant_of(it.id).is_some());
+            .filter(|other| self.tenant_of(other.id).is_some());
         let mut links = sharded.flat_map(|parent| {
             let columns = table
                 .columns
                 .iter()
-                .filter(|it| parent.is_named_by(&it.name));
+                .filter(|column| parent.is_named_by(&column.name));
             columns.map(move |column| (&column.name, parent))
         });
         let reason = match links.next() {

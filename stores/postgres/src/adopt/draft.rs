@@ -17,7 +17,7 @@ const SCHEMA: &str = include_str!("../../sql/schema.sql");
 pub async fn draft(login: &Login, address: &str, tenant: &str) -> Result<String, Error> {
     let db = login.file()?.connect(address).await?;
     let rows = texts(&db, SCHEMA).await?;
-    let tables: Vec<Table> = (rows.iter().map(|it| serde_json::from_str(it)))
+    let tables: Vec<Table> = (rows.iter().map(|row| serde_json::from_str(row)))
         .collect::<Result<_, _>>()
         .map_err(|error| {
             Error::Refused(format!(
@@ -57,7 +57,7 @@ fn find<'a>(tables: &'a [Table], wanted: &str) -> Result<(&'a Table, &'a Column)
     }
     Err(match found {
         Some(table) => {
-            let columns = Vec::from_iter(table.columns.iter().map(|it| &*it.name));
+            let columns = Vec::from_iter(table.columns.iter().map(|column| &*column.name));
             format!(
                 "has no column {wanted:?}: the columns of {table} are {}",
                 columns.join(", ")
@@ -76,7 +76,12 @@ fn render(login: &Login, tables: &mut [(&Table, &Verdict)]) -> String {
         Class::Local => (2, "local", "Local"),
     };
     tables.sort_by_key(|(_, verdict)| (verdict.is_certain, section(verdict).0));
-    let count = |rank| tables.iter().filter(|it| section(it.1).0 == rank).count();
+    let count = |rank| {
+        tables
+            .iter()
+            .filter(|entry| section(entry.1).0 == rank)
+            .count()
+    };
     let doubtful = tables.iter().filter(|(_, verdict)| !verdict.is_certain);
     let doubtful: Vec<String> = doubtful
         .map(|(table, _)| string(&table.to_string()))

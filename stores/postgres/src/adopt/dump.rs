@@ -35,7 +35,7 @@ pub(super) async fn copy(
     dump.args(
         without_rows
             .iter()
-            .map(|it| format!("--exclude-table-data={it}")),
+            .map(|table| format!("--exclude-table-data={table}")),
     );
     let mut load = client("psql", target)?;
     load.args([
@@ -85,8 +85,8 @@ async fn pipe(from: ChildStdout, to: &mut ChildStdin) -> io::Result<()> {
 fn client(program: &str, (login, address): (&TablesFile, &str)) -> Result<Command, Error> {
     let (host, port) = split_address(address)?;
     let mut command = Command::new(program);
-    let inherited = std::env::vars_os().map(|it| it.0);
-    for name in inherited.filter(|it| it.as_encoded_bytes().starts_with(b"PG")) {
+    let inherited = std::env::vars_os().map(|variable| variable.0);
+    for name in inherited.filter(|name| name.as_encoded_bytes().starts_with(b"PG")) {
         command.env_remove(name);
     }
     command.envs([
@@ -97,7 +97,7 @@ fn client(program: &str, (login, address): (&TablesFile, &str)) -> Result<Comman
         ("PGSSLMODE", login.sslmode()),
         ("PGCONNECT_TIMEOUT", "10"),
     ]);
-    command.envs(password(login)?.map(|it| ("PGPASSWORD", it)));
+    command.envs(password(login)?.map(|secret| ("PGPASSWORD", secret)));
     if login.tls.mode == TlsMode::VerifyFull {
         command.env("PGSSLROOTCERT", "system");
     }
@@ -107,7 +107,7 @@ fn client(program: &str, (login, address): (&TablesFile, &str)) -> Result<Comman
         ("PGSSLCERT", &tls.cert),
         ("PGSSLKEY", &tls.key),
     ] {
-        command.envs(path.iter().map(|it| (name, it)));
+        command.envs(path.iter().map(|file| (name, file)));
     }
     command
         .arg("--no-password")

@@ -23,17 +23,17 @@ pub struct Login {
 impl Login {
     /// Takes the TLS settings from `PGSSLMODE` and `PGSSLROOTCERT`.
     pub fn new(database: String, user: String) -> Self {
-        let variable = |name| std::env::var(name).ok().filter(|it| !it.is_empty());
+        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let tls_mode = variable("PGSSLMODE");
         let verifies = tls_mode
             .as_ref()
-            .is_some_and(|it| it.starts_with("verify-"));
-        let ca = variable("PGSSLROOTCERT").filter(|it| verifies && it != "system");
+            .is_some_and(|mode| mode.starts_with("verify-"));
+        let ca = variable("PGSSLROOTCERT").filter(|path| verifies && path != "system");
         Self {
             database,
             user,
             tls_mode,
-            ca: ca.map(|it| std::path::absolute(&it).unwrap_or_else(|_| it.into())),
+            ca: ca.map(|path| std::path::absolute(&path).unwrap_or_else(|_| path.into())),
             insecure_secrets: false,
         }
     }
@@ -43,11 +43,11 @@ impl Login {
         let mode = self
             .tls_mode
             .iter()
-            .map(|it| format!("\n[tls]\nmode = {}\n", string(it)));
+            .map(|mode| format!("\n[tls]\nmode = {}\n", string(mode)));
         let ca = self
             .ca
             .iter()
-            .map(|it| format!("ca = {}\n", string(&it.to_string_lossy())));
+            .map(|path| format!("ca = {}\n", string(&path.to_string_lossy())));
         mode.chain(ca).collect()
     }
 

@@ -117,7 +117,7 @@ impl<'a> Migration<'a> {
             let served = row
                 .get::<_, Vec<i32>>(1)
                 .into_iter()
-                .map(|it| format!("{it},"));
+                .map(|slot| format!("{slot},"));
             shards.push(MigrationShard {
                 address: db.address().to_owned(),
                 ring: row.get(0),
@@ -163,9 +163,13 @@ impl<'a> Migration<'a> {
         may_renumber: bool,
         report: &mut impl FnMut(Progress),
     ) -> Result<(), SetupError> {
-        let all = Vec::from_iter(self.members.iter().map(|it| it.address().to_owned()));
-        let enforced = shards.iter().filter(|it| it.is_enforced);
-        let enforced = Vec::from_iter(enforced.map(|it| it.address.clone()));
+        let all = Vec::from_iter(
+            self.members
+                .iter()
+                .map(|member| member.address().to_owned()),
+        );
+        let enforced = shards.iter().filter(|shard| shard.is_enforced);
+        let enforced = Vec::from_iter(enforced.map(|shard| shard.address.clone()));
         let is_allowed = |repair: &Repair| {
             repair.is_additive
                 || repair.renumbers && may_renumber

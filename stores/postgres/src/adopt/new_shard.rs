@@ -113,7 +113,7 @@ impl NewShard {
         for name in texts(source, SETTINGS)
             .await?
             .iter()
-            .filter(|it| !unset.contains(it))
+            .filter(|setting| !unset.contains(setting))
         {
             say(&format!(
                 "note: {from} sets {name} for this database, which a dump leaves out"
@@ -158,7 +158,7 @@ impl NewShard {
             config,
             &all,
             &enforced,
-            |it| it.is_additive && !it.blocks_writes,
+            |repair| repair.is_additive && !repair.blocks_writes,
             report,
         )
         .await?;
@@ -174,7 +174,7 @@ impl NewShard {
     fn admin_login(&self, config: &TablesFile) -> TablesFile {
         let mut login = config.clone();
         let own = &mut login.config;
-        if let Some(admin) = self.admin.as_ref().filter(|it| **it != config.user) {
+        if let Some(admin) = self.admin.as_ref().filter(|admin| **admin != config.user) {
             own.user.clone_from(admin);
             (own.password_file, own.tls.cert, own.tls.key) = (None, None, None);
         }
@@ -240,7 +240,7 @@ async fn require_roles(
 ) -> Result<(), Error> {
     let present = texts(admin, "SELECT rolname::text FROM pg_roles").await?;
     let mut missing = texts(source, ROLES).await?;
-    missing.retain(|it| *it != config.user && !present.contains(it));
+    missing.retain(|role| *role != config.user && !present.contains(role));
     Problem::refuse(Vec::from_iter(missing.iter().map(|role| {
         Problem::new(
             admin,
@@ -264,7 +264,7 @@ async fn create_mover(admin: &Connection, config: &TablesFile) -> Result<(), Err
     if !texts(admin, &exists).await?.is_empty() {
         return Ok(());
     }
-    let hash = password(config)?.map(|it| literal(&scram_sha_256(it.as_bytes())));
+    let hash = password(config)?.map(|secret| literal(&scram_sha_256(secret.as_bytes())));
     let create = format!(
         "CREATE ROLE {} LOGIN PASSWORD {}",
         ident(&config.user),
@@ -280,7 +280,7 @@ async fn without_rows(
     replicated: &[String],
 ) -> Result<Vec<String>, Error> {
     let references = config.references.iter().map(crate::ReferenceTable::sql);
-    let copied = Vec::from_iter(references.filter(|it| !replicated.contains(it)));
+    let copied = Vec::from_iter(references.filter(|table| !replicated.contains(table)));
     let rows = source
         .query_typed(RELATIONS, &[])
         .await

@@ -44,8 +44,9 @@ impl Shared {
         );
         let rows = shard.query_typed(&query, &[]).await.at(address)?;
         let tables = Vec::from_iter(rows.iter().map(|row| qualified(row.get(0), row.get(1))));
-        let is_reference = |name: &&String| config.references.iter().any(|it| it.sql() == **name);
-        match tables.iter().find(|it| !is_reference(it)) {
+        let is_reference =
+            |name: &&String| config.references.iter().any(|table| table.sql() == **name);
+        match tables.iter().find(|table| !is_reference(table)) {
             Some(other) => Err(Error::Refused(format!(
                 "{address}: publication {publication} includes {other}, which is not a [[reference]] in the tables file"
             ))),
@@ -143,7 +144,7 @@ impl Shared {
         {
             // It is also the name of the replication slot, which allows few characters.
             let name = format!("shared_{node}").to_lowercase();
-            let name = name.replace(|it: char| !it.is_ascii_alphanumeric(), "_");
+            let name = name.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
             report(Progress::at(
                 address,
                 format!("creating the subscription {name}"),

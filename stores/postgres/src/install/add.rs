@@ -32,10 +32,12 @@ pub(super) async fn plan(
         ""
     };
     let access = notices::log_access(db, config).await?;
-    let readers = String::from_iter(access.iter().flat_map(|it| [&it.fix, "\n"]));
+    let readers = String::from_iter(access.iter().flat_map(|problem| [&problem.fix, "\n"]));
     // A grant only keeps things as they were.
-    let restrictions = access.iter().filter(|it| !it.fix.starts_with("GRANT"));
-    let mut steps = Vec::from_iter(restrictions.map(|it| Step::note(&it.message)));
+    let restrictions = access
+        .iter()
+        .filter(|problem| !problem.fix.starts_with("GRANT"));
+    let mut steps = Vec::from_iter(restrictions.map(|problem| Step::note(&problem.message)));
     steps.push(Step::transaction(
         format!("{verb} the annulus schema"),
         &(schema_sql(config, tables) + record + &readers),
@@ -47,7 +49,7 @@ pub(super) async fn plan(
         let Some(table) = relation.listed.map(|place| &tables[place]) else {
             if config
                 .staying()
-                .any(|it| it.schema == relation.root.0 && it.name == relation.root.1)
+                .any(|table| table.schema == relation.root.0 && table.name == relation.root.1)
             {
                 steps.extend(remove::unguard(relation));
             } else if relation.triggers.len() > 1 {
@@ -69,7 +71,7 @@ pub(super) async fn plan(
         let repairs_partition = !relation.is_partition
             && relations
                 .iter()
-                .any(|it| it.root == relation.root && !it.has_row_triggers);
+                .any(|other| other.root == relation.root && !other.has_row_triggers);
         // A partition has no trigger of its own until its first installation.
         if has_schema && relation.is_partition && relation.is_leaf && relation.triggers.is_empty() {
             check_new_partition(db, table, name).await?;

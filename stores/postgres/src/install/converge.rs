@@ -29,7 +29,7 @@ pub(crate) async fn converge(
             break preflight.notes;
         }
         let repairs = review.repairs.iter();
-        let allowed = Vec::from_iter(repairs.filter(|it| is_allowed(it)));
+        let allowed = Vec::from_iter(repairs.filter(|repair| is_allowed(repair)));
         // Later repairs use the column.
         let lacks_column = review
             .repairs
@@ -45,7 +45,9 @@ pub(crate) async fn converge(
             return Err(SetupError::Unfit(review));
         }
         for db in &members {
-            let own = allowed.iter().filter(|it| it.address == db.address());
+            let own = allowed
+                .iter()
+                .filter(|repair| repair.address == db.address());
             repair(db, &Vec::from_iter(own.copied()), report).await?;
         }
     };
@@ -54,7 +56,7 @@ pub(crate) async fn converge(
     }
     apply(Setup::Install, config, &members, report).await?;
     for db in &members {
-        if enforced.iter().any(|it| it == db.address()) {
+        if enforced.iter().any(|address| address == db.address()) {
             apply(Setup::Enforce, config, std::slice::from_ref(db), report).await?;
         }
         unlock(db).await?;
@@ -70,7 +72,7 @@ async fn apply(
     report: &mut impl FnMut(Progress),
 ) -> Result<(), Error> {
     for (db, steps) in members.iter().zip(setup.plan(config, members).await?) {
-        for step in steps.iter().filter(|it| !it.sql.is_empty()) {
+        for step in steps.iter().filter(|step| !step.sql.is_empty()) {
             step.perform(db, false, report).await?;
         }
         report(Progress::at(db.address(), setup.outcome()));

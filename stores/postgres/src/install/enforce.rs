@@ -66,7 +66,7 @@ pub(super) async fn plan(
             alike[0].get::<_, &str>(1)
         );
         let notes = notices::listing(&before, alike, "");
-        steps.extend(notes.iter().map(|it| Step::note(it)));
+        steps.extend(notes.iter().map(|note| Step::note(note)));
     }
     steps.extend(SIDE_EFFECTS.map(Step::note));
     Ok(steps)
@@ -83,7 +83,10 @@ fn policies(relation: &Relation, table: &Table) -> String {
          USING (annulus.entered_position({slot}) <> annulus.require_enter())\n    \
          WITH CHECK (annulus.require_slot({slot}));\n"
     );
-    let is_ours = relation.policies.iter().any(|it| it.starts_with(ALLOW));
+    let is_ours = relation
+        .policies
+        .iter()
+        .any(|policy| policy.starts_with(ALLOW));
     if relation.row_security && (relation.has_user_policies || !is_ours) {
         return sql;
     }

@@ -30,9 +30,9 @@ pub(super) fn functions(tables: &[Table]) -> String {
 /// The value of `shape` in `annulus.log_change` for this table, and the code that reads its tenant and key.
 fn log_branch(table: &Table) -> Option<(String, String)> {
     let shape = format!("{} {}", table.tenant, table.key_shape.as_ref()?);
-    let names = table.primary_key.iter().map(|it| &it.name);
+    let names = table.primary_key.iter().map(|column| &column.name);
     // These could end the function's body, or make two shapes look alike.
-    if shape.contains('$') || names.chain([&table.tenant]).any(|it| it.contains(' ')) {
+    if shape.contains('$') || names.chain([&table.tenant]).any(|name| name.contains(' ')) {
         return None;
     }
     let code = [("old", "OLD"), ("new", "NEW")].map(|(variable, row)| {

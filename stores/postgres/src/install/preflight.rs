@@ -84,7 +84,11 @@ pub(super) async fn check(
             general.extend(narrow);
         }
         found.extend(general.into_iter().filter(|note| said.insert(note.clone())));
-        notes.extend(found.into_iter().map(|it| (db.address().to_owned(), it)));
+        notes.extend(
+            found
+                .into_iter()
+                .map(|note| (db.address().to_owned(), note)),
+        );
     }
     review.add(problems);
     Ok(Preflight {

@@ -87,7 +87,7 @@ pub(super) fn check_whole_ring(
             served
                 .iter()
                 .flatten()
-                .any(|it| it.ring == *ring && it.slots.contains(&slot))
+                .any(|served| served.ring == *ring && served.slots.contains(&slot))
         };
         if !slots.is_empty() && !(0..*slot_count).all(is_listed) {
             let message = format!(

@@ -34,7 +34,7 @@ pub(crate) async fn missing(db: &Connection, config: &TablesFile) -> Result<Vec<
         missing
             .push("BYPASSRLS, which it needs unless the tables file has allow_unenforced = true");
     }
-    Ok(Vec::from_iter(missing.iter().map(|it| {
-        Problem::new(db, format!("role {} lacks {it}", config.user), FIX)
+    Ok(Vec::from_iter(missing.iter().map(|privilege| {
+        Problem::new(db, format!("role {} lacks {privilege}", config.user), FIX)
     })))
 }

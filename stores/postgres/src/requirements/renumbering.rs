@@ -33,7 +33,7 @@ pub(crate) async fn review(
                 continue;
             };
             let [table, column, code] =
-                ["table", "column", "code"].map(|it| serial.get::<_, &str>(it));
+                ["table", "column", "code"].map(|field| serial.get::<_, &str>(field));
             let message = format!(
                 "{table}.{column} has values that {other} also has, so a move between them would fail. The SQL renumbers \
                  the rows here, and the foreign keys to them, but no other copy of the values"
@@ -85,7 +85,8 @@ async fn other_holder<'a>(
     members: &'a [Connection],
     serial: &Row,
 ) -> Result<Option<&'a str>, Error> {
-    let [table, column, tenant] = ["table", "column", "tenant"].map(|it| serial.get::<_, &str>(it));
+    let [table, column, tenant] =
+        ["table", "column", "tenant"].map(|field| serial.get::<_, &str>(field));
     // Two members have the same row after a move. Without the guard, the tenant column may be missing.
     let tenant = match serial.get("has_guard") {
         true => tenant,
@@ -103,7 +104,10 @@ async fn other_holder<'a>(
         "SELECT FROM ({rows} WHERE {column} = ANY ($1)) theirs JOIN unnest($1, $2) ours(value, tenant) USING (value)
          WHERE (theirs.tenant = ours.tenant) IS NOT TRUE LIMIT 1"
     );
-    for other in members.iter().filter(|it| it.address() != db.address()) {
+    for other in members
+        .iter()
+        .filter(|member| member.address() != db.address())
+    {
         let found = other
             .query_typed(
                 &shared,

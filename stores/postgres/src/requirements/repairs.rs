@@ -39,9 +39,9 @@ async fn candidates(db: &Connection, config: &TablesFile) -> Result<Vec<Candidat
 pub(crate) async fn briefly(db: &Connection, config: &TablesFile) -> Result<Vec<Problem>, Error> {
     let fix = "run `annulus postgres install --tables FILE ADDRESS`, which prints the fix";
     let found = candidates(db, config).await?.into_iter();
-    Ok(Vec::from_iter(
-        found.map(|it| Problem::new(db, it.repair.message, fix)),
-    ))
+    Ok(Vec::from_iter(found.map(|needed| {
+        Problem::new(db, needed.repair.message, fix)
+    })))
 }
 
 /// Scans the tables that each repair would validate.
@@ -54,7 +54,7 @@ pub(crate) async fn review(
     for candidate in candidates(db, config).await? {
         let advice = candidate.advice.unwrap_or_default();
         let mut needs = candidate.needs.iter().flatten();
-        let decision = if let Some(table) = needs.find(|it| lacking.contains(*it)) {
+        let decision = if let Some(table) = needs.find(|table| lacking.contains(*table)) {
             Some(format!("first settle the tenant column of {table}"))
         } else if candidate.repair.statements.is_empty() {
             Some(advice)

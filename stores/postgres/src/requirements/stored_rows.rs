@@ -45,7 +45,7 @@ pub(crate) async fn check(
     for row in catalog::query(db, config, EXEMPT_ROWS).await? {
         let table = &catalog.tables[row.get::<_, i32>("place") as usize];
         let [relation, name, condition, removal] =
-            ["relation", "name", "condition", "removal"].map(|it| row.get::<_, &str>(it));
+            ["relation", "name", "condition", "removal"].map(|field| row.get::<_, &str>(field));
         let rows = match scope {
             Scope::Database
             | Scope::Move {
@@ -73,7 +73,8 @@ pub(crate) async fn check(
     for row in catalog::query(db, config, PROOFS).await? {
         let table = &catalog.tables[row.get::<_, i32>("place") as usize];
         let [relation, name, parent, version, condition] =
-            ["relation", "name", "parent", "version", "condition"].map(|it| row.get::<_, &str>(it));
+            ["relation", "name", "parent", "version", "condition"]
+                .map(|field| row.get::<_, &str>(field));
         let key = (db.address().to_owned(), version.to_owned());
         if VALIDATED.lock().await.contains(&key) {
             continue;
@@ -109,7 +110,13 @@ async fn has_row(db: &Connection, rows: &str) -> Result<bool, Error> {
     // With a limit, the planner would expect an early match, and choose a plan that is slow without one.
     let query = format!("SELECT count(*) > 0 FROM {rows}");
     match db.query_typed_one(&query, &[]).await.at(db.address()) {
-        Err(error) if error.code().is_some_and(|it| it.code().starts_with("23")) => Ok(true),
+        Err(error)
+            if error
+                .code()
+                .is_some_and(|state| state.code().starts_with("23")) =>
+        {
+            Ok(true)
+        }
         result => Ok(result?.get(0)),
     }
 }

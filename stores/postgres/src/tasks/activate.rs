@@ -48,7 +48,7 @@ impl PostgresMover {
             && records
                 .slots
                 .iter()
-                .any(|it| it.state == STAGED && it.completed_by != expected)
+                .any(|record| record.state == STAGED && record.completed_by != expected)
         {
             return Err(TaskError::new(format!(
                 "{} has lost the move's last changes, perhaps in a restore or failover. The source still has every row: bring back the target's newest data, or recover the ring",
@@ -62,7 +62,7 @@ impl PostgresMover {
                 activation_sql(task)
             ))
             .await?;
-        if task.source.as_ref().is_some_and(|it| !it.dead) {
+        if task.source.as_ref().is_some_and(|source| !source.dead) {
             best_effort(
                 "mark the source's copy as retained",
                 self.retain_source(task),
@@ -79,7 +79,7 @@ impl PostgresMover {
             .fenced_target
             .lock()
             .await
-            .take_if(|it| Some(it.token) == fence);
+            .take_if(|fenced| Some(fenced.token) == fence);
         if let Some(kept) = kept
             && task.target.as_ref() == Some(&kept.member)
             && let Ok(session) =

@@ -50,7 +50,7 @@ pub(super) async fn run(config: &TablesFile, audit: &Audit, memory: &mut Memory)
     let reads = Vec::from_iter(
         map.members
             .iter()
-            .map(|it| Shard::read(config, map, it, inspections.get(&it.address))),
+            .map(|member| Shard::read(config, map, member, inspections.get(&member.address))),
     );
     for read in join_all(reads).await {
         match read {
@@ -62,7 +62,12 @@ pub(super) async fn run(config: &TablesFile, audit: &Audit, memory: &mut Memory)
     }
     *inspections = shards
         .iter()
-        .map(|it| (it.session.member.address.clone(), it.inspection.clone()))
+        .map(|shard| {
+            (
+                shard.session.member.address.clone(),
+                shard.inspection.clone(),
+            )
+        })
         .collect();
     let highest = shards
         .iter()
@@ -71,7 +76,11 @@ pub(super) async fn run(config: &TablesFile, audit: &Audit, memory: &mut Memory)
         findings.push(finding);
         return report;
     }
-    let checks = Vec::from_iter(shards.iter().map(|it| it.check(config, audit, &shards)));
+    let checks = Vec::from_iter(
+        shards
+            .iter()
+            .map(|shard| shard.check(config, audit, &shards)),
+    );
     let checked = join_all(checks).await;
     findings.extend(checked.into_iter().flatten());
     // A member without slots serves no tenant, and the moves to it compare its tables.
@@ -129,10 +138,10 @@ impl Shard {
         };
         let (session, rows) = limited(read)
             .await
-            .map_err(|it| Finding::new(member, false, it.message))?;
+            .map_err(|error| Finding::new(member, false, error.message))?;
         let records = session
             .parse_records(map, &rows)
-            .map_err(|it| Finding::new(member, true, it.message))?;
+            .map_err(|error| Finding::new(member, true, error.message))?;
         Ok(Self {
             inspection: Inspection::renew(config, &session, &records, last).await,
             session,
@@ -165,7 +174,7 @@ impl Shard {
     }
 
     fn highest_token(&self) -> Token {
-        let tokens = self.records.slots.iter().map(|it| it.token);
+        let tokens = self.records.slots.iter().map(|record| record.token);
         tokens.max().unwrap_or_default()
     }
 
@@ -173,7 +182,7 @@ impl Shard {
     fn settled(&self, slot: u32) -> Option<&Record> {
         self.records
             .get(slot)
-            .filter(|it| it.token <= self.session.token)
+            .filter(|record| record.token <= self.session.token)
     }
 
     fn slots_where(&self, condition: impl Fn(&Record) -> bool) -> Vec<u32> {
@@ -238,13 +247,16 @@ impl Shard {
         shards.iter().any(|owner| {
             let theirs = owner.records.get(ours.slot);
             owner.owns(ours)
-                && theirs.is_some_and(|it| it.state == SERVING && it.activation > ours.activation)
+                && theirs.is_some_and(|record| {
+                    record.state == SERVING && record.activation > ours.activation
+                })
         })
     }
 
     /// Finishes the activations that could not reach this member. `annulus.enter_all` fails on a fenced slot.
     async fn retain_departed(&self, config: &TablesFile, map: &Task, shards: &[Self]) -> Result {
-        let slots = self.slots_where(|it| it.state == FENCED && Self::is_superseded(it, shards));
+        let slots = self
+            .slots_where(|record| record.state == FENCED && Self::is_superseded(record, shards));
         if slots.is_empty() {
             return Ok(());
         }
@@ -260,7 +272,8 @@ impl Shard {
 
     /// Stops serving other members' slots.
     async fn close(&self, config: &TablesFile, map: &Task, shards: &[Self]) -> Result {
-        let slots = self.slots_where(|it| self.serves(it) && Self::is_superseded(it, shards));
+        let slots =
+            self.slots_where(|record| self.serves(record) && Self::is_superseded(record, shards));
         if slots.is_empty() {
             return Ok(());
         }

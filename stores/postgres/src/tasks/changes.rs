@@ -62,7 +62,7 @@ impl Pair<'_> {
         copied: Option<&Copied<'_>>,
         wait: Duration,
     ) -> Result<i64> {
-        let declare = self.declare_pages_sql(tables, copied.map(|it| it.horizon));
+        let declare = self.declare_pages_sql(tables, copied.map(|copied| copied.horizon));
         let declare = format!("{declare}; {USE_PRIMARY_KEYS}");
         try_join!(self.source.run(&declare), self.target.run(USE_PRIMARY_KEYS))?;
         let (mut keys, mut earlier_pages) = (0, 0);
@@ -97,8 +97,9 @@ impl Pair<'_> {
     }
 
     fn declare_pages_sql(&self, tables: &[&Table], horizon: Option<u64>) -> String {
-        let tables = Vec::from_iter(tables.iter().map(|it| literal(&it.sql()))).join(", ");
-        let recent = horizon.map(|it| format!(" AND age(xmin) <= age(xid('{it}'::xid8))"));
+        let tables = Vec::from_iter(tables.iter().map(|table| literal(&table.sql()))).join(", ");
+        let recent =
+            horizon.map(|horizon| format!(" AND age(xmin) <= age(xid('{horizon}'::xid8))"));
         format!(
             "DECLARE pages SCROLL CURSOR FOR
              SELECT array_agg(place - 1 ORDER BY place), array_agg(keys ORDER BY place), sum(count)::bigint,
@@ -158,8 +159,8 @@ impl Pair<'_> {
             // An earlier page may have spelled the same key differently, such as 1.0 and 1.00.
             self.delete(&batches[..1]).await?;
         }
-        if let Some(copied) = copied.filter(|it| last + 1 == it.tables.len()) {
-            let unfinished = batches.pop().map(|it| it.and(&copied.condition));
+        if let Some(copied) = copied.filter(|copied| last + 1 == copied.tables.len()) {
+            let unfinished = batches.pop().map(|batch| batch.and(&copied.condition));
             batches.extend(unfinished);
         }
         self.load(&batches).await.map_err(replay_failure)?;
@@ -174,11 +175,11 @@ impl Pair<'_> {
     }
 
     async fn load(&self, batches: &[Selection<'_>]) -> Result<(), Error> {
-        let tables = Vec::from_iter(batches.iter().map(|it| it.table));
+        let tables = Vec::from_iter(batches.iter().map(|batch| batch.table));
         let queries = Vec::from_iter(
             batches
                 .iter()
-                .map(|it| it.select_sql(&values_sql(it.table))),
+                .map(|batch| batch.select_sql(&values_sql(batch.table))),
         );
         let encoding = self.catalog.encoding();
         let (reader, mut loader) = try_join!(

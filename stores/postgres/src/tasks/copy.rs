@@ -148,10 +148,10 @@ impl PostgresMover {
         let pair = Pair::check(self, source, target).await?;
         let order = Order::read(&pair).await?;
         let mut resumed = Position::stored(incoming)
-            .filter(|it| outgoing.is_tracking() && it.is_valid_for(&order.tables));
+            .filter(|position| outgoing.is_tracking() && position.is_valid_for(&order.tables));
         if resumed.is_some() {
             let lineage = pair.lineage(&order).await?;
-            resumed = resumed.filter(|it| it.lineage == lineage);
+            resumed = resumed.filter(|position| position.lineage == lineage);
         }
         if resumed.is_none() {
             pair.require_equal_schemas()?;
@@ -190,7 +190,7 @@ impl PostgresMover {
             tracked: outgoing
                 .slots
                 .iter()
-                .all(|it| !it.tracking)
+                .all(|record| !record.tracking)
                 .then(|| pair.stamps[0].clone()),
             ..Cursor::default()
         };
@@ -249,8 +249,8 @@ impl PostgresMover {
                 .outgoing
                 .slots
                 .iter()
-                .filter(|it| !it.tracking)
-                .map(|it| it.slot),
+                .filter(|record| !record.tracking)
+                .map(|record| record.slot),
         );
         if !untracked.is_empty() {
             let track = SlotChange {
@@ -304,9 +304,10 @@ impl PostgresMover {
                 Some(Some((query, row))) => Some((places[query], row)),
                 None => None,
             };
-            let is_due =
-                |it: &mut Chunk| it.due <= Instant::now() || it.fills(&position, ROOM_FRACTION);
-            if order.may_commit(position.table, next.as_ref().map(|it| it.0))
+            let is_due = |chunk: &mut Chunk| {
+                chunk.due <= Instant::now() || chunk.fills(&position, ROOM_FRACTION)
+            };
+            if order.may_commit(position.table, next.as_ref().map(|next| next.0))
                 && chunk.take_if(is_due).is_some()
             {
                 loader.flush().await.map_err(replay_failure)?;
@@ -333,7 +334,10 @@ impl PostgresMover {
                     source.member.node
                 ))
             })?;
-            if order.cycles[at].is_some() && chunk.as_ref().is_some_and(|it| it.fills(&position, 2))
+            if order.cycles[at].is_some()
+                && chunk
+                    .as_ref()
+                    .is_some_and(|chunk| chunk.fills(&position, 2))
             {
                 return Err(no_room(
                     target,
@@ -383,7 +387,8 @@ impl Pair<'_> {
 
     /// Changes if tracking has stopped or a trigger was off, even for a moment, and with the order of the tables.
     async fn lineage(&self, order: &Order<'_>) -> Result<String> {
-        let tables = Vec::from_iter(order.tables.iter().map(|it| literal(&it.sql()))).join(", ");
+        let tables =
+            Vec::from_iter(order.tables.iter().map(|table| literal(&table.sql()))).join(", ");
         let query = format!(
             "SELECT encode(sha256(convert_to(concat({}::text,
                  ARRAY(SELECT (slot, version) FROM annulus.versions WHERE {} ORDER BY slot),

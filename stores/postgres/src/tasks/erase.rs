@@ -64,7 +64,7 @@ impl PostgresMover {
 
     /// The tables file without the tables that a migration has yet to create, which may wait for this deletion.
     async fn listed_on(&self, session: &Session) -> Result<TablesFile> {
-        let names = Vec::from_iter(self.config.tables.iter().map(|it| literal(&it.sql())));
+        let names = Vec::from_iter(self.config.tables.iter().map(|table| literal(&table.sql())));
         let query = format!(
             "SELECT to_regclass(name) IS NOT NULL FROM unnest(ARRAY[{}]) name",
             names.join(", ")
@@ -85,7 +85,7 @@ impl PostgresMover {
             if let Some(member) = task
                 .members
                 .iter()
-                .find(|it| group.new.first() == Some(&it.node))
+                .find(|member| group.new.first() == Some(&member.node))
             {
                 let mut owner = Session::open(&self.config, task, member).await?;
                 owner.slots.clone_from(&group.slots);
@@ -145,12 +145,12 @@ impl PostgresMover {
                     let rows = Vec::from_iter(
                         cycle.iter().map(|at| Selection::whole(&tables[*at], slots)),
                     );
-                    let sizes = rows.iter().map(|it| {
+                    let sizes = rows.iter().map(|selection| {
                         format!(
                             "({})",
-                            it.select_sql(&format!(
+                            selection.select_sql(&format!(
                                 "coalesce(sum({}), 0)::bigint",
-                                it.table.row_bytes_sql()
+                                selection.table.row_bytes_sql()
                             ))
                         )
                     });
@@ -235,8 +235,13 @@ async fn occupied_leaves<'a>(
         .map(|(table, leaf)| Selection::leaf_of_parameter(table, leaf))
         .collect();
     let mut has_rows = session.have_rows(&selections, slots).await?.into_iter();
-    let occupied = tables
-        .iter()
-        .map(|it| Vec::from_iter(it.leaves.iter().filter(|_| has_rows.next() == Some(true))));
+    let occupied = tables.iter().map(|table| {
+        Vec::from_iter(
+            table
+                .leaves
+                .iter()
+                .filter(|_| has_rows.next() == Some(true)),
+        )
+    });
     Ok(occupied.collect())
 }

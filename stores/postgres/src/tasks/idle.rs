@@ -45,8 +45,7 @@ impl IdleConnections {
         else {
             return;
         };
-        let is_clean =
-            |it: &_| matches!(it, SimpleQueryMessage::Row(row) if row.get(0) == Some("t"));
+        let is_clean = |message: &_| matches!(message, SimpleQueryMessage::Row(row) if row.get(0) == Some("t"));
         if !messages.iter().any(is_clean) {
             return;
         }
@@ -66,7 +65,9 @@ impl IdleConnections {
     pub async fn take(&self, address: &str, purpose: Purpose) -> Option<Connection> {
         let connection = {
             let mut idle = self.0.lock().await;
-            let newest = idle.iter().rposition(|(_, it)| it.address() == address)?;
+            let newest = idle
+                .iter()
+                .rposition(|(_, connection)| connection.address() == address)?;
             idle.remove(newest).1
         };
         let enable_triggers = async {

@@ -49,12 +49,12 @@ impl Inspection {
         records: &Records,
         last: Option<&Self>,
     ) -> Self {
-        let has_moved = records.slots.iter().any(|it| it.to_node.is_some());
+        let has_moved = records.slots.iter().any(|record| record.to_node.is_some());
         let catalog = limited(async { Ok(fingerprint(&session.connection).await?) }).await;
         let subject = catalog
             .ok()
             .filter(|_| records.is_named)
-            .map(|it| (it, has_moved));
+            .map(|catalog| (catalog, has_moved));
         if let Some(last) = last {
             let is_quiet = last.subject == subject && last.problem.is_none();
             let factor = if is_quiet {

@@ -149,7 +149,7 @@ impl Session {
     fn lock_waits(&self) -> Vec<Duration> {
         let waits = LOCK_WAITS_MS.map(Duration::from_millis).into_iter();
         waits
-            .filter(|it| *it <= self.max_pause)
+            .filter(|wait| *wait <= self.max_pause)
             .chain([self.max_pause])
             .collect()
     }

@@ -216,7 +216,7 @@ impl Cursor {
     /// Whether every transaction that can still commit on the source logs its keys under the schema of `stamp`.
     fn is_settled(&self, stamp: &str) -> bool {
         let verified = self.verified.iter().map(|[source, _]| source);
-        verified.chain(&self.tracked).any(|it| it == stamp)
+        verified.chain(&self.tracked).any(|known| known == stamp)
     }
 
     fn output(&self) -> Output {

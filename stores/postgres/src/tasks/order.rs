@@ -25,16 +25,22 @@ fn erasure_order(tables: usize, keys: &[(usize, usize)]) -> Vec<Step> {
             pending.extend(
                 parents
                     .map(|(_, parent)| *parent)
-                    .filter(|it| found.insert(*it)),
+                    .filter(|parent| found.insert(*parent)),
             );
         }
         found
     }));
     let mut order = Vec::from_iter(0..tables);
-    order.sort_by_key(|table| tables - ancestors[*table].iter().filter(|it| *it != table).count());
+    order.sort_by_key(|table| {
+        tables
+            - ancestors[*table]
+                .iter()
+                .filter(|ancestor| *ancestor != table)
+                .count()
+    });
     let steps = order.into_iter().filter_map(|table| {
         let cycle = ancestors[table].iter().copied();
-        let cycle = Vec::from_iter(cycle.filter(|it| ancestors[*it].contains(&table)));
+        let cycle = Vec::from_iter(cycle.filter(|other| ancestors[*other].contains(&table)));
         match cycle.first() {
             None => Some(Step::Table(table)),
             Some(first) => (*first == table).then_some(Step::Cycle(cycle)),

@@ -267,7 +267,12 @@ impl<'a> Pair<'a> {
         selections: &[Selection<'_>],
         columns: fn(&Column) -> bool,
     ) -> Result<Vec<[String; 2]>> {
-        let digests = Vec::from_iter(selections.iter().map(|it| it.digest_sql(columns))).join(", ");
+        let digests = Vec::from_iter(
+            selections
+                .iter()
+                .map(|selection| selection.digest_sql(columns)),
+        )
+        .join(", ");
         let query = format!("SELECT unnest(ARRAY[{digests}]::text[])");
         let (expected, found) = try_join!(self.source.rows(&query), self.target.rows(&query))?;
         Ok(Vec::from_iter(
@@ -284,13 +289,15 @@ impl<'a> Pair<'a> {
         let suspects = table
             .columns
             .iter()
-            .filter(|it| it.is_compared() && it.may_change());
-        let names = Vec::from_iter(suspects.map(|it| it.name.as_str())).join(", ");
+            .filter(|column| column.is_compared() && column.may_change());
+        let names = Vec::from_iter(suspects.map(|column| column.name.as_str())).join(", ");
         if names.is_empty() {
             return Ok(());
         }
         let rest = self
-            .digests(std::slice::from_ref(selection), |it| !it.may_change())
+            .digests(std::slice::from_ref(selection), |column| {
+                !column.may_change()
+            })
             .await?;
         if rest.iter().any(|[expected, found]| expected != found) {
             return Ok(());

@@ -37,7 +37,7 @@ impl Position {
         let is_shared = records
             .slots
             .iter()
-            .all(|it| it.state == STAGED && it.completed_by.as_ref() == Some(text));
+            .all(|record| record.state == STAGED && record.completed_by.as_ref() == Some(text));
         serde_json::from_str(text).ok().filter(|_| is_shared)
     }
 
@@ -56,8 +56,9 @@ impl Position {
     /// Whether the rows of its partition are still in their places.
     pub fn is_valid_for(&self, tables: &[&Table]) -> bool {
         let table = tables.get(self.table);
-        table.is_some_and(|it| {
-            it.leaves
+        table.is_some_and(|table| {
+            table
+                .leaves
                 .iter()
                 .any(|leaf| leaf.name == self.leaf && leaf.file == self.file)
         })
@@ -87,8 +88,8 @@ impl Position {
         let earlier = table
             .leaves
             .iter()
-            .filter(|it| it.name < self.leaf)
-            .map(|it| literal(&it.name));
+            .filter(|leaf| leaf.name < self.leaf)
+            .map(|leaf| literal(&leaf.name));
         format!(
             "annulus_leaf = ANY (ARRAY[{}]::regclass[]) OR annulus_leaf = {}::regclass
              AND (annulus_position < '({},0)' OR annulus_position = ANY ({}))",

@@ -72,7 +72,7 @@ impl Records {
         match self
             .slots
             .iter()
-            .find(|it| !states.contains(&it.state.as_str()))
+            .find(|record| !states.contains(&record.state.as_str()))
         {
             Some(Record { slot, state, .. }) => Err(TaskError::new(format!(
                 "slot {slot} is {state} on {}, expected {}",
@@ -84,7 +84,10 @@ impl Records {
     }
 
     pub fn get(&self, slot: u32) -> Option<&Record> {
-        let at = self.slots.binary_search_by_key(&slot, |it| it.slot).ok()?;
+        let at = self
+            .slots
+            .binary_search_by_key(&slot, |record| record.slot)
+            .ok()?;
         self.slots.get(at)
     }
 
@@ -107,13 +110,13 @@ impl Records {
     pub fn in_state(&self, states: &[&str]) -> Vec<u32> {
         self.slots
             .iter()
-            .filter(|it| states.contains(&it.state.as_str()))
-            .map(|it| it.slot)
+            .filter(|record| states.contains(&record.state.as_str()))
+            .map(|record| record.slot)
             .collect()
     }
 
     pub fn is_tracking(&self) -> bool {
-        self.slots.iter().all(|it| it.tracking)
+        self.slots.iter().all(|record| record.tracking)
     }
 }
 
@@ -176,9 +179,9 @@ impl Session {
             .await?
             .slots
             .iter()
-            .map(|it| it.token)
+            .map(|record| record.token)
             .collect();
-        if let Some(&newer) = stored.last().filter(|&&it| it > self.token) {
+        if let Some(&newer) = stored.last().filter(|&&token| token > self.token) {
             let message = format!(
                 "{} has token {newer}, which is newer than this task's {}",
                 self.member.node, self.token
@@ -211,7 +214,7 @@ impl Session {
     /// A statement that records the identity, and fails if a concurrent task has recorded another.
     pub fn record_identity_sql(&self, task: &Task) -> String {
         let identity = [&task.cluster, &task.ring, &self.member.node]
-            .map(|it| literal(it))
+            .map(|name| literal(name))
             .join(", ");
         block(&format!(
             "BEGIN
@@ -242,12 +245,12 @@ impl PostgresMover {
         let (session, records) = self.claim_member(task).await?;
         self.refuse_unrecorded_slots(task, &session, &records)
             .await?;
-        let entries = records.slots.into_iter().map(|it| SurveyEntry {
-            slots: vec![it.slot],
-            state: it.state,
-            activation: it.activation,
-            to_node: it.to_node.unwrap_or_default(),
-            to_address: it.to_address.unwrap_or_default(),
+        let entries = records.slots.into_iter().map(|record| SurveyEntry {
+            slots: vec![record.slot],
+            state: record.state,
+            activation: record.activation,
+            to_node: record.to_node.unwrap_or_default(),
+            to_address: record.to_address.unwrap_or_default(),
             replicas: Vec::new(),
         });
         Ok(Output {

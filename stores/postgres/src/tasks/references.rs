@@ -54,8 +54,13 @@ impl Reference {
     /// left out, because a move makes that no worse.
     fn keys_sql(&self, number: usize, rows: &Selection<'_>) -> String {
         let parts = self.key.iter();
-        let texts = Vec::from_iter(parts.clone().map(|it| format!("concat(p.{})", it.parent)));
-        let found = parts.map(|it| format!("p.{} {} c.{}", it.parent, it.matches, it.child));
+        let texts = Vec::from_iter(
+            parts
+                .clone()
+                .map(|part| format!("concat(p.{})", part.parent)),
+        );
+        let found =
+            parts.map(|part| format!("p.{} {} c.{}", part.parent, part.matches, part.child));
         format!(
             "SELECT {number}, encode(convert_to(json_build_array({})::text, getdatabaseencoding()), 'base64')
              FROM ({}) c, LATERAL (SELECT * FROM {} p WHERE {} OFFSET 0) p",
@@ -69,10 +74,10 @@ impl Reference {
     /// Counts the keys without a row. A lock keeps a row until the foreign key can see the rows that point to it. It
     /// never waits, so it cannot cause a deadlock.
     fn missing_sql(&self, keys: &[String], locks: bool) -> String {
-        let found = self.key.iter().enumerate().map(|(at, it)| {
+        let found = self.key.iter().enumerate().map(|(at, part)| {
             format!(
                 "p.{} {} (k.key ->> {at})::{}",
-                it.parent, it.equals, it.type_sql
+                part.parent, part.equals, part.type_sql
             )
         });
         format!(
@@ -93,7 +98,9 @@ impl Pair<'_> {
         let mut queries = Vec::new();
         for (number, reference) in self.references.iter().enumerate() {
             let table = &self.catalog.tables[reference.place];
-            let own = selections.iter().filter(|it| std::ptr::eq(it.table, table));
+            let own = selections
+                .iter()
+                .filter(|selection| std::ptr::eq(selection.table, table));
             queries.extend(own.map(|rows| reference.keys_sql(number, rows)));
         }
         if queries.is_empty() {
@@ -124,8 +131,11 @@ impl Pair<'_> {
         // A lock on one row could hold up the subscription that must deliver another, so the locks come last.
         let mut locks = false;
         loop {
-            let counts =
-                Vec::from_iter(wanted.iter().map(|(it, keys)| it.missing_sql(keys, locks)));
+            let counts = Vec::from_iter(
+                wanted
+                    .iter()
+                    .map(|(reference, keys)| reference.missing_sql(keys, locks)),
+            );
             let counts = format!("SELECT ARRAY[{}]::bigint[]", counts.join(", "));
             let counts: Vec<i64> = self.target.row(&counts).await?.get(0);
             match wanted.iter().zip(counts).find(|(_, count)| *count > 0) {

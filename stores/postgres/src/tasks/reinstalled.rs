@@ -22,7 +22,7 @@ impl PostgresMover {
         }
         let node = &session.member.node;
         let mut others = Vec::new();
-        for member in task.members.iter().filter(|it| it.node != *node) {
+        for member in task.members.iter().filter(|member| member.node != *node) {
             let mut other = Session::open(&self.config, task, member).await?;
             other.slots.clone_from(&session.slots);
             others.push(other.records(task).await?);
@@ -32,10 +32,10 @@ impl PostgresMover {
             let newest = others
                 .iter()
                 .filter_map(|other| other.get(slot))
-                .filter(|it| it.state != ABSENT || it.activation.is_some())
-                .max_by_key(|it| it.activation);
-            newest.is_some_and(|it| {
-                it.state != SERVING && it.to_node.as_ref().is_none_or(|to| to == node)
+                .filter(|record| record.state != ABSENT || record.activation.is_some())
+                .max_by_key(|record| record.activation);
+            newest.is_some_and(|record| {
+                record.state != SERVING && record.to_node.as_ref().is_none_or(|to| to == node)
             })
         });
         if slots.is_empty() {

@@ -139,7 +139,7 @@ impl<'a> Selection<'a> {
             .table
             .columns
             .iter()
-            .filter(|it| columns(it))
+            .filter(|column| columns(column))
             .map(|column| {
                 let name = column.exact_sql();
                 format!(r#"CASE num_nulls({name}) WHEN 0 THEN concat({name}) END COLLATE "C""#)

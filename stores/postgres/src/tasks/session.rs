@@ -169,7 +169,7 @@ impl From<Error> for TaskError {
         if let Error::Requirements(problems) = &error {
             let sentences = problems
                 .iter()
-                .map(|it| format!("{}: {}", it.address, it.sentence()));
+                .map(|problem| format!("{}: {}", problem.address, problem.sentence()));
             return Self::new(Vec::from_iter(sentences).join(". "));
         }
         let server = match &error {
@@ -189,8 +189,8 @@ impl From<Error> for TaskError {
             _ => "",
         };
         let stored_token = server
-            .filter(|it| it.code().code() == SUPERSEDED)
-            .and_then(|it| serde_json::from_str(it.detail()?).ok());
+            .filter(|db_error| db_error.code().code() == SUPERSEDED)
+            .and_then(|db_error| serde_json::from_str(db_error.detail()?).ok());
         Self {
             stored_token,
             ..Self::new(format!("{error}{advice}"))

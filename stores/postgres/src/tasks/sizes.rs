@@ -29,8 +29,11 @@ struct Files<'a> {
 impl PostgresMover {
     pub(super) async fn measure(&self, map: &Task) -> Vec<StoreSize> {
         *self.notices.lock().await = self.config.unknown_capacities(&map.members);
-        let measurements =
-            Vec::from_iter(map.members.iter().map(|it| self.measure_member(map, it)));
+        let measurements = Vec::from_iter(
+            map.members
+                .iter()
+                .map(|member| self.measure_member(map, member)),
+        );
         let mut sizes = Vec::new();
         for (member, measured) in map.members.iter().zip(join_all(measurements).await) {
             match measured {
@@ -41,7 +44,7 @@ impl PostgresMover {
                 }
             }
         }
-        *self.slot_bytes.lock().await = sizes.iter().flat_map(|it| it.slots.clone()).collect();
+        *self.slot_bytes.lock().await = sizes.iter().flat_map(|size| size.slots.clone()).collect();
         sizes
     }
 
@@ -69,27 +72,29 @@ impl PostgresMover {
 
 async fn sample(session: &Session, tables: &[Table]) -> Result<BTreeMap<u32, u64>> {
     let files = files(session, tables).await?;
-    let all: f64 = files.iter().map(|it| it.total).sum();
+    let all: f64 = files.iter().map(|file| file.total).sum();
     // Each statement is a transaction of its own, so a migration waits for one sample at most.
-    let queries = Vec::from_iter(files.iter().map(|it| {
-        let part = ((SAMPLE_PAGES * it.total / all).max(MIN_PAGES) / it.heap_pages).min(1.0);
+    let queries = Vec::from_iter(files.iter().map(|file| {
+        let part = ((SAMPLE_PAGES * file.total / all).max(MIN_PAGES) / file.heap_pages).min(1.0);
         // Dead rows swell a table and its indexes alike, so their ratio holds for the live ones.
-        let scale = it.total / it.without_indexes / part;
+        let scale = file.total / file.without_indexes / part;
         // With a fixed seed, an unchanged table gives an unchanged estimate.
         format!(
             "SELECT {}, (sum({}) * {scale})::bigint FROM {} TABLESAMPLE SYSTEM ({}) REPEATABLE (0) GROUP BY {}",
-            it.table.slot_sql(),
-            it.table.row_bytes_sql(),
-            it.leaf.name,
+            file.table.slot_sql(),
+            file.table.row_bytes_sql(),
+            file.leaf.name,
             part * 100.0,
-            ident(&it.table.tenant)
+            ident(&file.table.tenant)
         )
     }));
-    let sums = Vec::from_iter(queries.iter().map(|it| {
-        format!("SELECT slot, sum(bytes)::bigint FROM ({it}) tenants (slot, bytes) GROUP BY slot")
+    let sums = Vec::from_iter(queries.iter().map(|query| {
+        format!(
+            "SELECT slot, sum(bytes)::bigint FROM ({query}) tenants (slot, bytes) GROUP BY slot"
+        )
     }));
     let mut sizes = BTreeMap::new();
-    for rows in join_all(Vec::from_iter(sums.iter().map(|it| session.rows(it)))).await {
+    for rows in join_all(Vec::from_iter(sums.iter().map(|query| session.rows(query)))).await {
         for row in rows? {
             *sizes
                 .entry(row.get::<_, i32>(0).unsigned_abs())
@@ -116,7 +121,7 @@ async fn files<'a>(session: &Session, tables: &'a [Table]) -> Result<Vec<Files<'
     let files = rows.iter().filter_map(|row| {
         let (table, leaf) = leaves[row.get::<_, i32>(0) as usize];
         // A size is null if its table has just been dropped.
-        let size = |at: usize| row.get::<_, Option<f64>>(at).filter(|it| *it > 0.0);
+        let size = |at: usize| row.get::<_, Option<f64>>(at).filter(|value| *value > 0.0);
         Some(Files {
             table,
             leaf,

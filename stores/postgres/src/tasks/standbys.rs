@@ -26,7 +26,7 @@ impl Session {
             return self.await_standbys().await;
         }
         let allowed =
-            Vec::from_iter(config.allow_consumers.iter().map(|it| literal(it))).join(", ");
+            Vec::from_iter(config.allow_consumers.iter().map(|name| literal(name))).join(", ");
         self.await_followers(&format!(
             "current_setting('server_version_num')::integer >= 160000
              AND EXISTS (SELECT FROM pg_publication WHERE pubname IN ({allowed}))

@@ -28,13 +28,17 @@ const STATEMENT_BYTES: usize = 16 << 20;
 
 /// The select list whose rows a [`Loader`] takes.
 pub(super) fn values_sql(table: &Table) -> String {
-    let columns = table.columns.iter().filter(|it| !it.generated);
+    let columns = table.columns.iter().filter(|column| !column.generated);
     Vec::from_iter(columns.map(Column::exact_sql)).join(", ")
 }
 
 /// Returns the first failure in order. In a transaction, the later ones only follow from it.
 async fn prepare_all(session: &Session, statements: &[String]) -> Result<Vec<Statement>, Error> {
-    let requests = Vec::from_iter(statements.iter().map(|it| session.connection.prepare(it)));
+    let requests = Vec::from_iter(
+        statements
+            .iter()
+            .map(|statement| session.connection.prepare(statement)),
+    );
     let prepared: Result<_, _> = join_all(requests).await.into_iter().collect();
     prepared.at(&session.member.address)
 }
@@ -55,7 +59,7 @@ impl<'a> Reader<'a> {
         let copies = Vec::from_iter(
             queries
                 .iter()
-                .map(|it| format!("COPY ({it}) TO STDOUT (ENCODING {encoding})")),
+                .map(|query| format!("COPY ({query}) TO STDOUT (ENCODING {encoding})")),
         );
         Ok(Self {
             source,
@@ -100,8 +104,8 @@ impl<'a> Loader<'a> {
         throttle: Option<&'a Throttle>,
     ) -> Result<Self, Error> {
         let copies = Vec::from_iter(tables.iter().map(|table| {
-            let columns = table.columns.iter().filter(|it| !it.generated);
-            let names = Vec::from_iter(columns.map(|it| ident(&it.name))).join(", ");
+            let columns = table.columns.iter().filter(|column| !column.generated);
+            let names = Vec::from_iter(columns.map(|column| ident(&column.name))).join(", ");
             format!(
                 "COPY {} ({names}) FROM STDIN (ENCODING {})",
                 table.sql(),
@@ -136,7 +140,7 @@ impl<'a> Loader<'a> {
         self.statement_bytes += row.len();
         let limit = self
             .throttle
-            .map_or(MESSAGE_BYTES, |it| it.portion(MESSAGE_BYTES));
+            .map_or(MESSAGE_BYTES, |throttle| throttle.portion(MESSAGE_BYTES));
         for piece in row.chunks(limit) {
             self.message.extend_from_slice(piece);
             if self.message.len() >= limit {

@@ -32,7 +32,7 @@ impl Throttle {
         let quarter_second = |rate: NonZeroU64| usize::try_from(rate.get().div_ceil(4)).ok();
         self.bytes_per_second
             .and_then(quarter_second)
-            .map_or(most, |it| it.min(most))
+            .map_or(most, |bytes| bytes.min(most))
     }
 
     /// Holds all copies back until the guard is dropped.

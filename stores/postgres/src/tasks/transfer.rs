@@ -161,7 +161,8 @@ impl PostgresMover {
 
         // Other copies would compete with the pause for processors and WAL flushes.
         let _suspension = self.throttle.suspend().await;
-        let [node, address] = [&target.member.node, &target.member.address].map(|it| literal(it));
+        let [node, address] =
+            [&target.member.node, &target.member.address].map(|text| literal(text));
         let is_whole = format!(
             "NOT EXISTS (SELECT FROM annulus.slots WHERE {} AND state <> 'fenced')",
             source.own_slots()

@@ -131,7 +131,9 @@ impl CacheClient {
                     let write = || self.stamped(&server, lookup, node).write(batch, is_down);
                     let mut replies = server.unless_dead(is_down, write);
                     if let Err(Rejected::Server(error)) = &mut replies
-                        && !batch.iter().any(|one| has_live_replica(lookup, one.key))
+                        && !batch
+                            .iter()
+                            .any(|write| has_live_replica(lookup, write.key))
                     {
                         error.give_up();
                     }

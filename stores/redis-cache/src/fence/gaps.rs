@@ -85,11 +85,14 @@ fn is_replicated(view: &NodeView, slot: Slot) -> bool {
 }
 
 fn is_incoming(view: &NodeView, slot: Slot) -> bool {
-    view.sets(slot).gainers().any(|it| Some(it) == view.own)
+    view.sets(slot)
+        .gainers()
+        .any(|handle| Some(handle) == view.own)
 }
 
 fn parse_dropped(text: &str) -> impl Iterator<Item = Slot> {
-    text.split(' ').filter_map(|it| it.parse().ok().map(Slot))
+    text.split(' ')
+        .filter_map(|number| number.parse().ok().map(Slot))
 }
 
 impl Fence {
@@ -137,7 +140,7 @@ impl Gaps {
     /// The value of [`LACKING`]. It is never empty.
     pub(super) fn lacking(&self) -> String {
         let known =
-            (self.slots(Mark::Dropped)).filter(|it| self.reported.get(it) == Some(&REPORTS.0));
+            (self.slots(Mark::Dropped)).filter(|slot| self.reported.get(slot) == Some(&REPORTS.0));
         known.fold(" ".into(), |text, slot| text + &slot.0.to_string() + " ")
     }
 

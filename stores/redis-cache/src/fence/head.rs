@@ -46,7 +46,7 @@ impl Head {
 
     /// Whether the fence was written to this server in its current role, and for the node `addressee`.
     pub(crate) fn belongs_to(&self, identity: &Identity, addressee: Option<&str>) -> bool {
-        self.identity == *identity && addressee.is_none_or(|it| it == self.addressee)
+        self.identity == *identity && addressee.is_none_or(|wanted| wanted == self.addressee)
     }
 
     /// Checks that the fence and `snapshot` number their epochs and slots alike.

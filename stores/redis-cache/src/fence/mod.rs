@@ -205,7 +205,7 @@ impl Fence {
     /// The slots whose loss the leader has yet to record.
     pub(crate) fn lost_slots(&self) -> LostSlots {
         let loss = self.written.as_ref().and_then(|state| state.lost.as_ref());
-        let has_evicted = (self.checked.as_ref()).is_some_and(|(it, _)| it.evicted_keys > 0);
+        let has_evicted = (self.checked.as_ref()).is_some_and(|(info, _)| info.evicted_keys > 0);
         LostSlots {
             gaps: (self.view.as_ref()).map(|view| self.gaps.report(view, has_evicted)),
             id: loss.map_or(0, |loss| loss.id),
@@ -241,7 +241,9 @@ impl Fence {
         let state = self.written.as_ref().filter(|state| state.is_emptied)?;
         self.view.as_ref().filter(|view| {
             view.step() == Some(Step::Switched)
-                && view.session().is_some_and(|it| it.0 == state.session)
+                && view
+                    .session()
+                    .is_some_and(|session| session.0 == state.session)
         })
     }
 
@@ -344,7 +346,7 @@ impl Fence {
     /// Keeps the versions and marks of replicated keys from growing without limit. A transition ends by deleting them.
     fn bound_copy(&self, server: &Server) {
         let is_replicated = |view: &NodeView| {
-            (view.lookup.as_ref()).is_some_and(|it| it.snapshot().layout.replication.rf > 1)
+            (view.lookup.as_ref()).is_some_and(|lookup| lookup.snapshot().layout.replication.rf > 1)
         };
         if !(self.view()).is_some_and(|view| view.step().is_none() && is_replicated(view)) {
             return;
@@ -421,7 +423,12 @@ impl Fence {
             Some(before) if moved.is_some() && before.url != here.url => {
                 Some(Err("the agent was given another Redis server"))
             }
-            Some(_) if moved.is_some() || loaded.as_ref().is_some_and(|it| it.run != state.run) => {
+            Some(_)
+                if moved.is_some()
+                    || loaded
+                        .as_ref()
+                        .is_some_and(|previous| previous.run != state.run) =>
+            {
                 Some((self.reload).accept(loaded.as_ref(), stored, inspection, view))
             }
             _ => None,
@@ -470,7 +477,11 @@ impl Fence {
         self.has_spoiled_copy |= plan.spoils_copy;
         if !first {
             let last = self.written.as_ref().or(loaded.as_ref());
-            let succession = match (last.and_then(|it| state.break_from(it)), reloaded, &earlier) {
+            let succession = match (
+                last.and_then(|previous| state.break_from(previous)),
+                reloaded,
+                &earlier,
+            ) {
                 (Some(void @ Succession::VoidEverywhere(_)), _, None) => void,
                 (_, Some(Ok(_)), _) => Succession::Reloaded,
                 (_, Some(Err(cause)), _) => Succession::Void(cause),
@@ -479,7 +490,7 @@ impl Fence {
                 _ if server.usage()?.keys == Some(0) => Succession::Flushed,
                 _ => Succession::Void("the fence was evicted or deleted"),
             };
-            state.reset = (earlier.as_ref().or(last)).and_then(|it| it.reset.clone());
+            state.reset = (earlier.as_ref().or(last)).and_then(|previous| previous.reset.clone());
             state.note_reset(
                 view,
                 succession,
@@ -487,9 +498,9 @@ impl Fence {
             );
         }
         self.gaps.load(stored, state.bits);
-        let unrecorded = earlier.as_ref().and_then(|it| it.lost.as_ref());
+        let unrecorded = earlier.as_ref().and_then(|previous| previous.lost.as_ref());
         self.gaps.adopt(view, &state, |slot| {
-            let was_lost = unrecorded.is_some_and(|it| it.slots.contains(&slot));
+            let was_lost = unrecorded.is_some_and(|lost| lost.slots.contains(&slot));
             self.refill.terms.is_none()
                 && (was_lost || refill::is_emptied(view, &state, slot, marked))
         });
@@ -501,7 +512,9 @@ impl Fence {
         }
         let role = if starts_refill { INCOMING } else { SOURCE };
         let tracked = plan.track.iter().map(|slot| (COPY, *slot, role));
-        let taken = takeovers.iter().map(|it| (TAKEOVERS, it.0, it.1.as_str()));
+        let taken = takeovers
+            .iter()
+            .map(|takeover| (TAKEOVERS, takeover.0, takeover.1.as_str()));
         self.write(server, stored, &state, &clear, tracked.chain(taken))?;
         if before.as_ref() != Some(&here) {
             self.marker.write(&here)?;

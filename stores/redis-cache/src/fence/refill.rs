@@ -59,13 +59,19 @@ impl Refill {
     /// whether the refill is new to the fence.
     pub(super) fn keep_entries(&self, state: &State, earlier: Option<&mut State>) -> bool {
         let earlier = earlier.filter(|_| self.is_running());
-        earlier.is_some_and(|it| std::mem::replace(&mut it.session, state.session) != state.session)
+        earlier.is_some_and(|previous| {
+            std::mem::replace(&mut previous.session, state.session) != state.session
+        })
     }
 
     /// Lets the incoming slots of a new refill accept copied entries. The copy starts only after this node has
     /// acknowledged the writing step, so its dumps include every write that was not tracked.
     pub(super) fn accept_copies(view: &NodeView, state: &State, plan: &mut Plan) {
-        let is_incoming = |slot: &&Slot| view.sets(**slot).gainers().any(|it| Some(it) == view.own);
+        let is_incoming = |slot: &&Slot| {
+            view.sets(**slot)
+                .gainers()
+                .any(|handle| Some(handle) == view.own)
+        };
         if view.step() == Some(Step::Writing) {
             plan.track.extend(state.slots.keys().filter(is_incoming));
             plan.copy.extend(plan.open.keys().filter(is_incoming));
@@ -82,7 +88,12 @@ impl Refill {
         has_served: bool,
     ) -> Option<LostSet> {
         let (terms, own) = self.terms.zip(view.own)?;
-        let known = earlier.and_then(|it| it.lost.as_ref().zip(state.bits.checked_sub(it.bits)));
+        let known = earlier.and_then(|previous| {
+            previous
+                .lost
+                .as_ref()
+                .zip(state.bits.checked_sub(previous.bits))
+        });
         let mut loss = LostSet {
             id: known.map_or(0, |(known, _)| known.id),
             slots: BTreeSet::new(),
@@ -93,7 +104,9 @@ impl Refill {
             if writers.len() < 2 || !writers.contains(&own) {
                 continue;
             }
-            if known.is_some_and(|(it, doublings)| it.slots.contains(&Slot(slot.0 >> doublings))) {
+            if known
+                .is_some_and(|(lost, doublings)| lost.slots.contains(&Slot(slot.0 >> doublings)))
+            {
                 loss.slots.extend((!is_recorded).then_some(slot));
             } else if is_emptied(view, state, slot, has_served) {
                 loss.slots.insert(slot);

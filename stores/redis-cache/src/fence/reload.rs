@@ -32,7 +32,9 @@ impl Reload {
         Self {
             is_enabled: false,
             // A damaged token matches no fence, so it needs no checksum.
-            recorded: fs::read_to_string(&path).ok().filter(|it| !it.is_empty()),
+            recorded: fs::read_to_string(&path)
+                .ok()
+                .filter(|text| !text.is_empty()),
             path,
         }
     }
@@ -76,8 +78,8 @@ impl Reload {
         view: &NodeView,
     ) -> Result<State, &'static str> {
         let mut state = loaded.ok_or("Redis restarted without its data")?.clone();
-        let layout = view.lookup.as_ref().map(|it| &it.snapshot().layout);
-        if !self.is_enabled && layout.is_some_and(|it| it.replication.rf > 1) {
+        let layout = view.lookup.as_ref().map(|lookup| &lookup.snapshot().layout);
+        if !self.is_enabled && layout.is_some_and(|layout| layout.replication.rf > 1) {
             return Err("Redis restarted");
         }
         if !self.is_enabled {
@@ -89,7 +91,9 @@ impl Reload {
         if server.has_replicated == Some(true) || (server.former_replid.is_some() && !is_own_file) {
             return Err("Redis restarted or was replaced, and may have been a replica");
         }
-        let mut tokens = [TOKEN, PARENT].into_iter().filter_map(|it| stored.get(it));
+        let mut tokens = [TOKEN, PARENT]
+            .into_iter()
+            .filter_map(|field| stored.get(field));
         if !tokens.any(|token| self.recorded.as_ref() == Some(token)) {
             return Err("Redis restarted from a file without its agent's last fence");
         }

@@ -182,8 +182,9 @@ impl State {
     ) -> Plan {
         let mut plan = Plan::default();
         let Some(own) = view.own else { return plan };
-        self.reloads = earlier.map_or(0, |it| it.reloads);
-        self.is_emptied = earlier.is_some_and(|it| it.is_emptied && it.session == self.session);
+        self.reloads = earlier.map_or(0, |previous| previous.reloads);
+        self.is_emptied =
+            earlier.is_some_and(|previous| previous.is_emptied && previous.session == self.session);
         for slot in (0..1 << self.bits).map(Slot) {
             let sets = view.sets(slot);
             if !sets.old.contains(&own) && !sets.new.contains(&own) {
@@ -244,7 +245,7 @@ impl State {
     /// An epoch since which `slot` has had the same owner.
     pub(super) fn owned_since(&self, slot: Slot) -> u64 {
         let digit = self.ages.as_bytes().get(slot.index());
-        let age = digit.and_then(|it| char::from(*it).to_digit(AGE_RADIX));
+        let age = digit.and_then(|digit| char::from(*digit).to_digit(AGE_RADIX));
         self.epoch.saturating_sub(age.unwrap_or(0).into())
     }
 

@@ -71,7 +71,7 @@ impl<'a> Takeover<'a> {
     pub(crate) fn has(&self, key: &[u8], version: u64) -> Option<bool> {
         let digest = sha1_smol::Sha1::from(key).digest().to_string();
         let mut listed = self.recent.iter();
-        match listed.any(|it| it.0 == &digest[..DIGEST_LENGTH] && it.1 >= version) {
+        match listed.any(|entry| entry.0 == &digest[..DIGEST_LENGTH] && entry.1 >= version) {
             true => Some(true),
             false => (version > self.since).then_some(false),
         }

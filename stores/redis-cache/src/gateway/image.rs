@@ -66,7 +66,9 @@ impl Image {
 
     /// Takes the key's `PEXPIRETIME`, unless the server has refused to tell.
     pub(super) fn refine(&mut self, exact: Option<i64>) {
-        self.deadline = exact.map_or(self.deadline, |it| deadline::refine(self.deadline, it));
+        self.deadline = exact.map_or(self.deadline, |exact| {
+            deadline::refine(self.deadline, exact)
+        });
         self.is_rounded = false;
     }
 

@@ -198,7 +198,7 @@ impl Ring {
             let (mut outcome, mut reply) = (Outcome::Pending, None);
             let keep = |mut unit: Unit| {
                 let (sent, reloads) = (unit.commands[0].reply.take(), unit.reloads);
-                reply = sent.map(|it| it.map(|bytes| Reply { bytes, reloads }));
+                reply = sent.map(|result| result.map(|bytes| Reply { bytes, reloads }));
                 outcome = unit.outcome;
             };
             self.exchange(
@@ -276,8 +276,9 @@ impl Ring {
         let (lookup, mut page, mut position) = (&view.lookup, Page::default(), 0);
         let servers = Tour::of(&view, scope).nodes.len() as u64;
         let index = cursor.node % servers;
-        let current =
-            (reply.as_ref()).map_or(cursor.node, |it| node_field(index, servers, it.reloads));
+        let current = (reply.as_ref()).map_or(cursor.node, |reply| {
+            node_field(index, servers, reply.reloads)
+        });
         if cursor.position != 0 && cursor.node != current {
             return Box::pin(self.page(Cursor::default(), scope, options, caller)).await;
         }
@@ -346,7 +347,8 @@ impl Ring {
             keys.extend(page.keys);
             next = page.next;
             // A small ring takes one call, as a small server does.
-            if keys.len() >= count.unwrap_or(10) || next.is_some_and(|it| it.position != 0) {
+            if keys.len() >= count.unwrap_or(10) || next.is_some_and(|cursor| cursor.position != 0)
+            {
                 break;
             }
         }
@@ -448,7 +450,8 @@ impl Ring {
             self.run(&mut ops, false, caller).await;
             let replies = ops.into_iter().filter_map(|op| op.command.reply);
             let mut replies = replies.chain(page.skipped.map(Err));
-            let failed = replies.find(|reply| reply.as_ref().map_or(true, |it| resp::is_error(it)));
+            let failed =
+                replies.find(|reply| reply.as_ref().map_or(true, |bytes| resp::is_error(bytes)));
             (result, next) = (failed.unwrap_or(result), page.next);
         }
         self.near_cache.iter().for_each(|cache| cache.clear());
@@ -504,9 +507,12 @@ mod tests {
     fn a_cursor_tells_as_many_restarts_apart_as_its_node_field_has_room_for() {
         for (servers, distinct) in [(1, 1_024), (3, 341), (120, 8), (512, 2), (1_024, 1)] {
             let last = servers - 1;
-            let fields = BTreeSet::from_iter((0..2_000).map(|it| node_field(last, servers, it)));
+            let fields =
+                BTreeSet::from_iter((0..2_000).map(|reloads| node_field(last, servers, reloads)));
             assert_eq!(fields.len(), distinct);
-            assert!((fields.iter()).all(|it| it % servers == last && it >> NODE_BITS == 0));
+            assert!(
+                (fields.iter()).all(|field| field % servers == last && field >> NODE_BITS == 0)
+            );
         }
         // `KEYS` and `FLUSHDB` never encode their cursors, so they work on larger rings.
         assert_eq!(node_field(1_500, 2_000, 7), 1_500);

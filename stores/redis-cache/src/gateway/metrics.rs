@@ -29,7 +29,9 @@ impl Metrics {
     /// Also has the metrics of `clients`, and of the first one's certificate.
     pub(super) fn registry(&self, clients: Vec<Client>) -> Registry {
         let mut registry = Registry::with_prefix("annulus");
-        let dial = clients.first().map(|it| it.node_dial(Dial::default()));
+        let dial = clients
+            .first()
+            .map(|client| client.node_dial(Dial::default()));
         let tls = dial.and_then(|dial| dial.credentials().cloned());
         Gate::new(tls, Limits::default()).register(&mut registry);
         annulus_client::Metrics::new(move || clients.clone()).register(&mut registry);

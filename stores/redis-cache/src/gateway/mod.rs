@@ -247,7 +247,10 @@ fn share(config: &GatewayConfig, context: Rc<Context>) -> Rc<Shared> {
         });
         (number, rings[at].clone())
     });
-    let single = config.password.as_deref().map(|it| Passwords::of(&[it]));
+    let single = config
+        .password
+        .as_deref()
+        .map(|password| Passwords::of(&[password]));
     Rc::new(Shared {
         databases: databases.collect(),
         rings,

@@ -32,7 +32,9 @@ impl fmt::Debug for Passwords {
 
 impl Passwords {
     pub(super) fn of(passwords: &[&str]) -> Self {
-        let digests = passwords.iter().map(|it| Sha256::digest(it).into());
+        let digests = passwords
+            .iter()
+            .map(|password| Sha256::digest(password).into());
         Self {
             digests: digests.collect(),
             file: None,
@@ -110,7 +112,8 @@ pub(super) async fn reload(shared: Rc<Shared>) {
     loop {
         sleep(RELOAD_INTERVAL).await;
         let path = path.clone();
-        let read = spawn_blocking(move || Passwords::from_file(&path).map_err(|it| it.to_string()));
+        let read =
+            spawn_blocking(move || Passwords::from_file(&path).map_err(|error| error.to_string()));
         let Ok(read) = read.await else { return };
         // Two reads must agree, because a half-written file could hold the start of a password.
         if std::mem::replace(&mut previous, read) != previous || previous == applied {
@@ -147,7 +150,11 @@ mod tests {
         ] {
             let passwords = Passwords::parse(text.as_bytes()).expect(text);
             assert_eq!(passwords, Passwords::of(expected), "{text:?}");
-            assert!(expected.iter().all(|it| passwords.accepts(it.as_bytes())));
+            assert!(
+                expected
+                    .iter()
+                    .all(|password| passwords.accepts(password.as_bytes()))
+            );
             assert!(!passwords.accepts(b"") && !passwords.accepts(text.as_bytes()));
         }
     }

@@ -125,7 +125,7 @@ impl Rename {
     /// Takes a step that has its reply, and returns the next one or the command's result.
     pub(crate) fn feed(&mut self, op: Op) -> ControlFlow<Result<(), Failure>, Op> {
         if let (Stage::Take, Some(Ok(reply))) = (&self.stage, op.command.superseded) {
-            self.holders.extend(parse_dump(reply).map(|it| it.2));
+            self.holders.extend(parse_dump(reply).map(|dump| dump.2));
         }
         let reply = op.command.reply.expect("the step has run");
         let reply = reply.and_then(|reply| match resp::is_error(&reply) {

@@ -131,7 +131,10 @@ impl Ring {
             return Err(Failure::Unavailable(why));
         };
         let mut view = self.view.borrow_mut();
-        if let Some(view) = view.as_ref().filter(|it| Arc::ptr_eq(&it.lookup, &lookup)) {
+        if let Some(view) = view
+            .as_ref()
+            .filter(|view| Arc::ptr_eq(&view.lookup, &lookup))
+        {
             return Ok(view.clone());
         }
         if let Some(before) = view.as_ref() {
@@ -179,7 +182,7 @@ impl Ring {
             None => {
                 let url = self.context.url.replace(SERVICE, place.1.as_str());
                 let server =
-                    Server::new(&url, &RedisTls::default()).map_err(|it| it.to_string())?;
+                    Server::new(&url, &RedisTls::default()).map_err(|error| error.to_string())?;
                 let backend = Rc::new(Backend::new(self.context.clone(), &server, place.0.clone()));
                 self.backends.borrow_mut().insert(place, backend.clone());
                 backend
@@ -244,7 +247,10 @@ impl Ring {
         let mut jobs: SmallVec<(Rc<Backend>, Vec<Unit>), 4> = SmallVec::new();
         for mut unit in units {
             match self.destination(view, &unit) {
-                Ok(backend) => match jobs.iter_mut().find(|(it, _)| Rc::ptr_eq(it, &backend)) {
+                Ok(backend) => match jobs
+                    .iter_mut()
+                    .find(|(known, _)| Rc::ptr_eq(known, &backend))
+                {
                     Some((_, units)) => units.push(unit),
                     None => jobs.push((backend, vec![unit])),
                 },

@@ -148,20 +148,26 @@ fn add_up(lookup: &Lookup, samples: &BTreeMap<Handle, Sample>) -> Sample {
         replicas += held;
     }
     let distinct = |count: u64| (count * covered).div_ceil(replicas.max(1));
-    let expires: u64 = readers.values().map(|it| it.expires).sum();
-    let ttls = (readers.values()).map(|it| u128::from(it.avg_ttl) * u128::from(it.expires));
+    let expires: u64 = readers.values().map(|sample| sample.expires).sum();
+    let ttls =
+        (readers.values()).map(|sample| u128::from(sample.avg_ttl) * u128::from(sample.expires));
     let limits = samples
         .values()
-        .map(|it| (it.maxmemory > 0).then_some(it.maxmemory));
+        .map(|sample| (sample.maxmemory > 0).then_some(sample.maxmemory));
     // Clients read the policy to learn which keys are safe, so show the one that evicts the most.
-    let policies = samples.values().filter_map(|it| it.policy.clone());
+    let policies = samples.values().filter_map(|sample| sample.policy.clone());
     Sample {
         servers: samples.len(),
-        used_memory: samples.values().map(|it| it.used_memory).sum(),
-        used_memory_rss: samples.values().map(|it| it.used_memory_rss).sum(),
+        used_memory: samples.values().map(|sample| sample.used_memory).sum(),
+        used_memory_rss: samples.values().map(|sample| sample.used_memory_rss).sum(),
         maxmemory: limits.sum::<Option<u64>>().unwrap_or(0),
-        policy: policies.max_by_key(|it| (it.starts_with("allkeys"), it.starts_with("volatile"))),
-        keys: distinct(readers.values().map(|it| it.keys).sum()),
+        policy: policies.max_by_key(|policy| {
+            (
+                policy.starts_with("allkeys"),
+                policy.starts_with("volatile"),
+            )
+        }),
+        keys: distinct(readers.values().map(|sample| sample.keys).sum()),
         expires: distinct(expires),
         avg_ttl: (ttls.sum::<u128>() / u128::from(expires.max(1))) as u64,
     }

@@ -98,7 +98,7 @@ impl Steps<'_> {
     fn dump(&self, operation: &str, limit: usize, may_omit: &[bool]) -> Command {
         let mut out = self.start(operation, self.keys, 2);
         put_string(&mut out, limit.to_string());
-        let digits = may_omit.iter().map(|it| b'0' + u8::from(*it));
+        let digits = may_omit.iter().map(|omitted| b'0' + u8::from(*omitted));
         put_string(&mut out, Vec::from_iter(digits));
         Command::new(out.into(), Kind::Step).with(Handling::ReadImages)
     }
@@ -137,7 +137,7 @@ impl Steps<'_> {
 
 fn session(lookup: &Lookup) -> u64 {
     let transition = lookup.snapshot().transition.as_ref();
-    transition.map_or(0, |it| it.id.0)
+    transition.map_or(0, |transition| transition.id.0)
 }
 
 fn put_head(
@@ -158,15 +158,16 @@ fn put_head(
     put_string(out, operation);
     numbers
         .iter()
-        .for_each(|it| put_string(out, it.to_string()));
+        .for_each(|number| put_string(out, number.to_string()));
 }
 
 /// The number of words in an encoded command, and those words.
 pub(super) fn words_of(command: &[u8]) -> (usize, &[u8]) {
-    let (header, words) = command.split_at(command.iter().take_while(|it| **it != b'$').count());
+    let (header, words) =
+        command.split_at(command.iter().take_while(|byte| **byte != b'$').count());
     let count = header
         .get(1..)
-        .and_then(|it| resp::number(it.trim_ascii_end()));
+        .and_then(|digits| resp::number(digits.trim_ascii_end()));
     (count.unwrap_or(0), words)
 }
 

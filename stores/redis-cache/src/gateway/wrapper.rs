@@ -22,11 +22,14 @@ fn one_line(source: &str) -> String {
 
 /// Puts the wrapper on the first line of code. `None` if a call with `args` needs no checks.
 pub(crate) fn wrap(body: &[u8], args: &[Bytes], digest: &[u8], is_strict: bool) -> Option<Bytes> {
-    let has_scan = |text: &[u8]| text.windows(4).any(|it| it.eq_ignore_ascii_case(b"scan"));
+    let has_scan = |text: &[u8]| {
+        text.windows(4)
+            .any(|window| window.eq_ignore_ascii_case(b"scan"))
+    };
     let scans = has_scan(body)
         || args
             .iter()
-            .any(|it| it.len() == "sscan".len() && has_scan(it));
+            .any(|arg| arg.len() == "sscan".len() && has_scan(arg));
     if !scans && !is_strict {
         return None;
     }

@@ -135,7 +135,8 @@ impl Dumps {
                 let view = store.inner.catalog.view().ok_or(Rejected::Unready)?;
                 // After the copying step, a gateway repeats a write on a new owner that has no image of it. A
                 // dump must not have brought the write there too.
-                let has_ended = (self.scan.session).is_some_and(|it| view.session() != Some(it));
+                let has_ended =
+                    (self.scan.session).is_some_and(|session| view.session() != Some(session));
                 if has_ended || view.step() > Some(Step::Copying) {
                     return Err(Rejected::Stale);
                 }

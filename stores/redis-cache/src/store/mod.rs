@@ -203,7 +203,10 @@ impl RedisStore {
         let (mut fence, server) = (self.inner.fence.lock(), &self.inner.server);
         if let Some(view) = view {
             fence.refill.terms = self.catalog().guard().and_then(EpochGuard::refill_terms);
-            fence.adopt(view, self.catalog().guard().and_then(|it| it.down_epoch()));
+            fence.adopt(
+                view,
+                self.catalog().guard().and_then(|guard| guard.down_epoch()),
+            );
             fence.kept_generation = self.catalog().guard().and_then(EpochGuard::kept_generation);
         }
         fence.is_stopping = self.inner.is_stopping.load(Ordering::Relaxed);

@@ -143,7 +143,7 @@ async fn grant(
         restarted_as = Some(name.as_str());
         driver
             .assignment()
-            .is_some_and(|one| one.has_terms_for(&name))
+            .is_some_and(|assignment| assignment.has_terms_for(&name))
     };
     let is_new = holder.instance.as_ref() != Some(&ask.instance);
     let admitted = holder.admit(&ask.instance, renew).await;
@@ -177,7 +177,7 @@ pub(super) async fn run(driver: &Driver<impl Service>, dir: &Path) {
     let mut asked: Option<Ask> = None;
     loop {
         let session = sessions.borrow_and_update().clone();
-        let attached = session.as_ref().map(|one| &one.instance);
+        let attached = session.as_ref().map(|session| &session.instance);
         let (mut lease, mut fault) = (Lease::default(), None);
         if workers.are_several(window, now()) {
             fault = Some(Fault::Down(format!(
@@ -208,7 +208,11 @@ pub(super) async fn run(driver: &Driver<impl Service>, dir: &Path) {
             Ok(ask) => {
                 // The response may predate an attach that ended meanwhile.
                 let is_current = !sessions.has_changed().unwrap_or(true);
-                if is_current && session.as_ref().is_some_and(|one| one.id != ask.session) {
+                if is_current
+                    && session
+                        .as_ref()
+                        .is_some_and(|session| session.id != ask.session)
+                {
                     driver.end_session();
                 }
                 workers.see(&ask.instance, now());
@@ -236,11 +240,11 @@ pub(super) async fn run(driver: &Driver<impl Service>, dir: &Path) {
         let instance = asked.as_ref().map(|ask| ask.instance.clone());
         let was_attached = instance.as_ref() == attached;
         let mut changes = driver.session.subscribe();
-        let attaches = changes.wait_for(|one| {
+        let attaches = changes.wait_for(|current| {
             !was_attached
-                && one
+                && current
                     .as_ref()
-                    .is_some_and(|one| Some(&one.instance) == instance.as_ref())
+                    .is_some_and(|attached| Some(&attached.instance) == instance.as_ref())
         });
         // Among several workers, every attach would end the wait.
         let is_alone = !workers.are_several(window, now());

@@ -46,7 +46,8 @@ impl<S> Driver<S> {
 
     fn end_session(&self) {
         self.session.send_if_modified(|session| {
-            (session.as_mut()).is_some_and(|one| !std::mem::replace(&mut one.is_over, true))
+            (session.as_mut())
+                .is_some_and(|attached| !std::mem::replace(&mut attached.is_over, true))
         });
     }
 }

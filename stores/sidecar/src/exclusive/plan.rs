@@ -57,7 +57,11 @@ impl Progress {
             let slots = Vec::from_iter(slots.map(|(slot, _)| slot).take(BATCH_SLOTS));
             (!slots.is_empty()).then_some(slots)
         };
-        let is_incoming = |slot| view.sets(slot).gainers().any(|one| Some(one) == view.own);
+        let is_incoming = |slot| {
+            view.sets(slot)
+                .gainers()
+                .any(|handle| Some(handle) == view.own)
+        };
         let gained = || {
             select(&|slot, known| {
                 assignment.may_serve(slot) && known != Known::Served(view.reign(slot))
@@ -74,7 +78,7 @@ impl Progress {
             let session = warming?;
             let source = |slot, known| {
                 let is_cold = known != Known::Prepared(session) && is_incoming(slot);
-                (view.sets(slot).owner()).filter(|one| is_cold && !self.failing.contains(one))
+                (view.sets(slot).owner()).filter(|owner| is_cold && !self.failing.contains(owner))
             };
             let mut slots = (0..).map(Slot).zip(&self.slots);
             let first = slots.find_map(|(slot, known)| source(slot, *known))?;
@@ -84,7 +88,7 @@ impl Progress {
         (gained().map(Step::Gained))
             .or_else(|| {
                 moves
-                    .find(|one| !self.called.contains(&one.id))
+                    .find(|batch| !self.called.contains(&batch.id))
                     .cloned()
                     .map(Step::Move)
             })

@@ -46,8 +46,10 @@ pub(super) async fn run(driver: &Driver<impl Service>) {
     let (mut assignments, mut sessions) = (driver.agent.assignments(), driver.session.subscribe());
     let mut sent = None;
     loop {
-        let view = (assignments.borrow_and_update().as_ref()).map(|one| one.view.clone());
-        let instance = (sessions.borrow_and_update().as_ref()).map(|one| one.instance.clone());
+        let view =
+            (assignments.borrow_and_update().as_ref()).map(|assignment| assignment.view.clone());
+        let instance =
+            (sessions.borrow_and_update().as_ref()).map(|session| session.instance.clone());
         let wanted = instance.zip(view.as_ref().map(|view| (view.generation(), view.epoch())));
         if wanted.is_some()
             && wanted != sent

@@ -63,7 +63,8 @@ pub(super) async fn run(driver: &Driver<impl Service>) {
                 // transition may start at once, as when a drain has stopped the balancer's moves.
                 let is_moving = failed_in.is_some() && failed_in == assignment.view.session();
                 driver.shared.slots_fault.send_if_modified(|fault| {
-                    (fault.take_if(|one| !is_moving || !matches!(one, Fault::Warning(_)))).is_some()
+                    (fault.take_if(|current| !is_moving || !matches!(current, Fault::Warning(_))))
+                        .is_some()
                 });
                 driver.shared.released.send_replace(left);
                 Duration::MAX
@@ -114,7 +115,8 @@ impl<S: Service> Hooks<'_, S> {
         let (driver, view) = (self.driver, &assignment.view);
         self.progress.was_member |= view.own.is_some();
         let session = driver.session.borrow().clone();
-        let session = session.filter(|one| !one.is_over && self.generation == view.generation());
+        let session =
+            session.filter(|session| !session.is_over && self.generation == view.generation());
         let Some(session) = session else {
             self.attach(assignment).await.map_err(Fault::Down)?;
             return Ok(true);
@@ -128,7 +130,7 @@ impl<S: Service> Hooks<'_, S> {
             self.progress.called.retain(|id| *id >= oldest.id);
         }
         let warming = driver.shared.input.borrow().warming();
-        let warming = warming.filter(|one| view.session() == Some(*one));
+        let warming = warming.filter(|id| view.session() == Some(*id));
         let Some(step) = self.progress.next(assignment, warming) else {
             return Ok(false);
         };
@@ -219,12 +221,12 @@ impl<S: Service> Hooks<'_, S> {
                         for exclusive rings".to_owned());
         };
         let previous = driver.session.borrow().clone();
-        let has_restarted = previous.is_none_or(|one| one.instance != instance);
+        let has_restarted = previous.is_none_or(|session| session.instance != instance);
         if has_restarted {
             self.progress.slots.clear();
             // The state that these batches rely on is gone.
             let moves = assignment.moves.iter();
-            for batch in moves.filter(|one| self.progress.called.contains(&one.id)) {
+            for batch in moves.filter(|batch| self.progress.called.contains(&batch.id)) {
                 driver.agent.failed(batch.id);
             }
         }
@@ -266,10 +268,15 @@ impl<S: Service> Hooks<'_, S> {
         let agent = &self.driver.agent;
         let mut assignments = agent.assignments();
         let aborted = async {
-            let is_running = |one: &Assignment| one.moves.iter().any(|one| one.id == batch.id);
+            let is_running = |assignment: &Assignment| {
+                assignment
+                    .moves
+                    .iter()
+                    .any(|running| running.id == batch.id)
+            };
             drop(
                 assignments
-                    .wait_for(|one| !one.as_deref().is_some_and(is_running))
+                    .wait_for(|current| !current.as_deref().is_some_and(is_running))
                     .await,
             );
             "the batch was aborted before the service responded"
@@ -287,7 +294,10 @@ impl<S: Service> Hooks<'_, S> {
                     return Ok(());
                 }
                 let cursor = reply.cursor;
-                if let Some(cursor) = cursor.as_ref().filter(|one| one.len() > MAX_CURSOR_BYTES) {
+                if let Some(cursor) = cursor
+                    .as_ref()
+                    .filter(|cursor| cursor.len() > MAX_CURSOR_BYTES)
+                {
                     return Err(format!(
                         "the release hook returned a cursor of {} bytes, expected at most {MAX_CURSOR_BYTES}",
                         cursor.len()
@@ -321,7 +331,7 @@ impl<S: Service> Hooks<'_, S> {
         let replaced = async {
             drop(
                 sessions
-                    .wait_for(|one| one.as_ref().is_some_and(|one| one.is_over))
+                    .wait_for(|current| current.as_ref().is_some_and(|session| session.is_over))
                     .await,
             );
         };

@@ -18,7 +18,7 @@ impl Workers {
         if self.seen.back().is_some_and(|last| last == instance) {
             return;
         }
-        if let Some(at) = self.seen.iter().position(|one| one == instance) {
+        if let Some(at) = self.seen.iter().position(|seen| seen == instance) {
             self.seen.remove(at);
             self.returned = Some(now);
         } else if self.seen.len() == REMEMBERED {

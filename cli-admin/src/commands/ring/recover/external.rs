@@ -126,10 +126,12 @@ async fn check_no_task_ran(admin: &AdminClient, ring: &RingName) -> Result {
     let untouched: BTreeSet<&String> = external
         .moves
         .iter()
-        .filter(|one| {
-            one.origin == MoveOrigin::Bootstrap && one.token.is_none() && one.failures == 0
+        .filter(|slot_move| {
+            slot_move.origin == MoveOrigin::Bootstrap
+                && slot_move.token.is_none()
+                && slot_move.failures == 0
         })
-        .flat_map(|one| &one.target)
+        .flat_map(|slot_move| &slot_move.target)
         .collect();
     // The status of a large ring lists only some of its activations.
     let unlisted = if untouched.len() == external.moves.len() {
@@ -137,8 +139,12 @@ async fn check_no_task_ran(admin: &AdminClient, ring: &RingName) -> Result {
     } else {
         0
     };
-    let holders = view.nodes.iter().filter(|one| one.replica_ranges > 0);
-    if holders.filter(|one| !untouched.contains(&one.node)).count() <= unlisted {
+    let holders = view.nodes.iter().filter(|holder| holder.replica_ranges > 0);
+    if holders
+        .filter(|holder| !untouched.contains(&holder.node))
+        .count()
+        <= unlisted
+    {
         return Ok(());
     }
     Err(Failure::rejected(
@@ -184,10 +190,10 @@ fn without_records(task: Task, absent: &[String]) -> Surveys {
     let present = task
         .members
         .into_iter()
-        .filter(|one| !absent.contains(&one.node));
-    let members = present.map(|one| Store {
-        node: one.node,
-        address: one.address,
+        .filter(|member| !absent.contains(&member.node));
+    let members = present.map(|member| Store {
+        node: member.node,
+        address: member.address,
         ..Store::default()
     });
     Surveys {

@@ -64,8 +64,12 @@ impl Refusals {
     }
 
     fn note(&mut self, fence: Option<&Fence>, epoch: u64) -> Duration {
-        let (cause, now) = ((fence.map(|it| it.token.clone()), epoch), Instant::now());
-        (self.current).take_if(|it| it.cause != cause || now - it.last >= MAX_REFUSAL_GAP);
+        let (cause, now) = (
+            (fence.map(|fence| fence.token.clone()), epoch),
+            Instant::now(),
+        );
+        (self.current)
+            .take_if(|period| period.cause != cause || now - period.last >= MAX_REFUSAL_GAP);
         let period = self.current.get_or_insert(Period {
             cause,
             first: now,
@@ -108,7 +112,7 @@ impl Fence {
         let token = fields.get(TOKEN).ok_or(UNFENCED)?;
         let head = fields.get(HEAD).ok_or(UNFENCED)?;
         let fence = Self::new(token, head, Summary::of(&state));
-        Ok((fence.filter(|it| it.belongs_to(identity, addressee))).ok_or(UNFENCED)?)
+        Ok((fence.filter(|fence| fence.belongs_to(identity, addressee))).ok_or(UNFENCED)?)
     }
 
     /// Reads the reply to an `HMGET` of the token, the head and the summary.

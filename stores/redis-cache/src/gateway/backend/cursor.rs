@@ -59,7 +59,7 @@ pub(super) fn to_server(command: &Bytes, run_id: &str) -> Bytes {
 
 /// That server's `reply` as the client must get it.
 pub(super) fn to_client(reply: Bytes, run_id: &str) -> Result<Bytes, Failure> {
-    let Some(message) = Message::parse(&reply, 0).filter(|it| it.cursor != 0) else {
+    let Some(message) = Message::parse(&reply, 0).filter(|message| message.cursor != 0) else {
         return Ok(reply);
     };
     if message.cursor >> POSITION_BITS != 0 {

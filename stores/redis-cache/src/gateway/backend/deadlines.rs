@@ -38,7 +38,10 @@ fn replace_strings(
     mut replace: impl FnMut(usize, &[u8]) -> Option<Bytes>,
 ) -> Bytes {
     let (mut out, mut copied, mut next, mut number) = (Vec::new(), 0, 0, 0);
-    while let Some(line) = message[next..].split_inclusive(|it| *it == b'\n').next() {
+    while let Some(line) = message[next..]
+        .split_inclusive(|byte| *byte == b'\n')
+        .next()
+    {
         let start = next;
         next += line.len();
         let length = line.trim_ascii_end().strip_prefix(b"$");

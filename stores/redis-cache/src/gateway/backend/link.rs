@@ -224,7 +224,7 @@ impl Link {
     /// Takes the fence with `token` from another connection, or else reads the summary, or else all fields.
     async fn read_fence(&mut self, token: &Bytes) -> io::Result<Result<Rc<Fence>, String>> {
         let (identity, addressee) = (&self.identity, &self.target.addressee);
-        let mut known = (self.target.fence.borrow().clone()).filter(|it| it.token == token);
+        let mut known = (self.target.fence.borrow().clone()).filter(|fence| fence.token == token);
         if known.is_none() {
             self.wire.put(&["HMGET", FENCE_KEY, TOKEN, HEAD, SUMMARY]);
             self.wire.flush().await?;
@@ -304,7 +304,7 @@ impl Link {
             out.extend_from_slice(&steps::LOAD);
         }
         for unit in pending(jobs) {
-            unit.reloads = self.fence.as_ref().map_or(0, |it| it.reloads());
+            unit.reloads = self.fence.as_ref().map_or(0, |fence| fence.reloads());
             let wrapper = (!in_transaction && unit.writes()).then(|| steps::Wrapper::of(unit));
             let has_own_transaction = !in_transaction && unit.needs_transaction();
             if has_own_transaction {
@@ -412,7 +412,11 @@ impl Link {
         self.is_watched &= is_valid;
         for unit in all_sent(jobs) {
             // The agent of a server that refuses writes cannot record a failover.
-            let is_suspect = || self.fence.as_ref().is_ok_and(|it| it.shares(unit.slot));
+            let is_suspect = || {
+                self.fence
+                    .as_ref()
+                    .is_ok_and(|fence| fence.shares(unit.slot))
+            };
             unit.outcome = match (is_valid, unit.writes()) {
                 (false, true) if in_transaction => Outcome::Unknown(FENCE_CHANGED.into()),
                 (false, true) => interrupted(&mut unit.commands),

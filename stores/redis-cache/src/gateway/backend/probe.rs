@@ -45,7 +45,7 @@ impl Backend {
         }
         let reply = error
             .get_ref()
-            .and_then(|it| it.downcast_ref::<ErrorReply>());
+            .and_then(|cause| cause.downcast_ref::<ErrorReply>());
         let is_login_rejected = match reply.map(|reply| resp::error_code(&reply.0)) {
             // A user's permissions also apply to its open connections.
             Some(b"NOPERM") => return Probe::Rejected(error.to_string()),

@@ -26,7 +26,7 @@ fn is_call(command: &Command) -> bool {
     command.kind == Kind::Step
         || (MGET.iter()).all(|expected| {
             name.next()
-                .is_some_and(|it| it.eq_ignore_ascii_case(expected))
+                .is_some_and(|word| word.eq_ignore_ascii_case(expected))
         })
 }
 
@@ -51,7 +51,11 @@ impl Target {
             // Other requests stay on this server after a handover.
             let follows_owner = matches!(unit.access, Access::Read | Access::Write)
                 && unit.lookup.read_list(unit.slot).first() == Some(&unit.node);
-            let mut calls = unit.commands.iter().filter(|it| is_call(it)).count();
+            let mut calls = unit
+                .commands
+                .iter()
+                .filter(|command| is_call(command))
+                .count();
             // One key at a time, which bounds a report's size.
             for _ in 0..unit.keys.max(calls.min(1)) {
                 let (key, calls) = (

@@ -184,19 +184,23 @@ impl Unit {
 
     /// Whether deadlines may leave or reach the server.
     pub(super) fn needs_clock(&self) -> bool {
-        let renames = |it: &Command| matches!(it.handling, Handling::Take | Handling::Restore);
+        let renames =
+            |command: &Command| matches!(command.handling, Handling::Take | Handling::Restore);
         !matches!(self.access, Access::Read | Access::Scan | Access::Write)
             || self.commands.iter().any(renames)
     }
 
     /// The commands to send.
     pub(crate) fn live(&mut self) -> impl Iterator<Item = &mut Command> {
-        self.commands.iter_mut().filter(|it| !it.is_rejected)
+        self.commands
+            .iter_mut()
+            .filter(|command| !command.is_rejected)
     }
 
     /// Gives up on all commands, with the server's `error`.
     pub(super) fn reject(&mut self, error: &Bytes) {
-        self.live().for_each(|it| it.reject(Ok(error.clone())));
+        self.live()
+            .for_each(|command| command.reject(Ok(error.clone())));
         self.outcome = Outcome::Done;
     }
 }
@@ -206,7 +210,7 @@ impl Unit {
 /// Each write and step has checked the token itself, and a token never returns. So the fence held up to the
 /// last one that succeeded, and those that failed had no effect.
 pub(super) fn interrupted(commands: &mut [Command]) -> Outcome {
-    let mut sent = Vec::from_iter(commands.iter_mut().filter(|it| !it.is_rejected));
+    let mut sent = Vec::from_iter(commands.iter_mut().filter(|command| !command.is_rejected));
     let (mut valid, mut unknown) = (0, 0);
     for (at, command) in sent.iter().enumerate() {
         match &command.reply {
@@ -220,10 +224,10 @@ pub(super) fn interrupted(commands: &mut [Command]) -> Outcome {
     let (ran, rest) = sent.split_at_mut(valid);
     if unknown > valid {
         Outcome::Unknown(FENCE_CHANGED.into())
-    } else if !rest.is_empty() && !ran.iter().any(|it| it.writes()) {
+    } else if !rest.is_empty() && !ran.iter().any(|command| command.writes()) {
         // Steps can be repeated.
         Outcome::Pending
-    } else if rest.iter().any(|it| it.kind == Kind::Step) {
+    } else if rest.iter().any(|command| command.kind == Kind::Step) {
         // A write without a version may never reach the slot's next owner.
         Outcome::Unknown(FENCE_CHANGED.into())
     } else {
@@ -280,7 +284,10 @@ mod tests {
         ] {
             let mut commands = Vec::from_iter(letters.chars().map(command));
             assert_eq!(interrupted(&mut commands), outcome, "{letters}");
-            let last = commands.iter().rev().take_while(|it| it.is_rejected);
+            let last = commands
+                .iter()
+                .rev()
+                .take_while(|command| command.is_rejected);
             assert_eq!(last.count(), rejected, "{letters}");
         }
     }

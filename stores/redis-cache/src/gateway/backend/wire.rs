@@ -75,7 +75,10 @@ impl Wire {
         info: &ConnectionInfo,
         protocol: Protocol,
     ) -> io::Result<(Self, Identity)> {
-        let connector = context.connector.as_ref().map(|it| it.borrow_mut().get());
+        let connector = context
+            .connector
+            .as_ref()
+            .map(|connector| connector.borrow_mut().get());
         let mut wire = Self::open(info, &context.server_tls, connector).await?;
         let settings = info.redis_settings();
         let database = settings.db().to_string();

@@ -164,7 +164,7 @@ impl Carry {
         self.delivered += 1;
         if self.delivered == self.to.len() {
             self.left.pop();
-            let next = (self.left.last()).map_or(Phase::Offer, |it| Phase::first(&it.1));
+            let next = (self.left.last()).map_or(Phase::Offer, |left| Phase::first(&left.1));
             (self.phase, self.delivered, self.memory) = (next, 0, None);
         }
         Some(Progress::Arrived { is_dropped })

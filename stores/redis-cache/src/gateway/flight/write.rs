@@ -99,7 +99,9 @@ impl Attempt {
     fn new(lookup: &Arc<Lookup>, flight: &Flight, owner: Handle) -> Self {
         let sets = lookup.sets(flight.slot);
         let others = sets.write_set().into_iter();
-        let peers = SmallVec::from_iter(others.filter(|it| *it != owner && !is_down(lookup, *it)));
+        let peers = SmallVec::from_iter(
+            others.filter(|handle| *handle != owner && !is_down(lookup, *handle)),
+        );
         Self {
             lookup: lookup.clone(),
             owner,
@@ -425,7 +427,7 @@ impl Flight {
         let carry = self
             .shared
             .as_mut()
-            .and_then(|it| it.attempt.carry.as_mut());
+            .and_then(|shared| shared.attempt.carry.as_mut());
         if carry.is_none_or(|carry| carry.reserve(memory)) {
             return true;
         }

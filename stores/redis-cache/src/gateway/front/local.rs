@@ -25,7 +25,7 @@ pub(super) fn answer(
         (b"time", []) => {
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
             Ok(resp::strings(
-                &[now.as_secs(), now.subsec_micros().into()].map(|it| it.to_string()),
+                &[now.as_secs(), now.subsec_micros().into()].map(|number| number.to_string()),
             ))
         }
         (b"ping" | b"echo" | b"time", _) => Err(Failure::arity(&quoted(name).to_string())),
@@ -83,7 +83,8 @@ fn set_name(session: &mut Session, name: &[u8]) -> Result<(), Failure> {
 /// The oldest version among the servers so far.
 pub(super) fn version(session: &Session) -> String {
     let versions = session.shared.context.versions.borrow();
-    let numbers = |text: &&String| Vec::from_iter(text.split('.').map(|it| it.parse::<u32>().ok()));
+    let numbers =
+        |text: &&String| Vec::from_iter(text.split('.').map(|part| part.parse::<u32>().ok()));
     let oldest = versions
         .iter()
         .map(|(version, _)| version)

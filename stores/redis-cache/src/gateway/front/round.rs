@@ -180,7 +180,7 @@ impl Round {
         let count = |kind| metrics.errors.get_or_create(&[("kind", kind)]).inc();
         let mut replies = self.ops.drain(..).map(|Op { command, .. }| {
             let reply = command.reply.expect("the round has run");
-            if command.is_rejected && reply.as_ref().is_ok_and(|it| !resp::is_error(it)) {
+            if command.is_rejected && reply.as_ref().is_ok_and(|bytes| !resp::is_error(bytes)) {
                 count("miss");
             }
             (reply, !command.is_rejected && command.kind != Kind::Read)

@@ -263,7 +263,7 @@ impl Session {
         let round = self
             .transaction
             .as_mut()
-            .map_or(&mut self.round, |it| &mut it.round);
+            .map_or(&mut self.round, |transaction| &mut transaction.round);
         let before = round.ops.len();
         let mut added = match local {
             Some(reply) => {

@@ -77,7 +77,8 @@ impl Backlog {
     /// Up to `count` names. Each must be passed to [`Self::succeed`] or [`Self::fail`].
     pub(super) fn take(&mut self, count: usize, now: Instant) -> Vec<Name> {
         while self.delayed.first().is_some_and(|(due, _)| *due <= now) {
-            self.ready.extend(self.delayed.pop_first().map(|it| it.1));
+            self.ready
+                .extend(self.delayed.pop_first().map(|entry| entry.1));
         }
         let may_share = |name: &&Name| self.failure_count(name) < FAILURES_IN_BATCHES;
         let count = self.ready.iter().take(count).take_while(may_share).count();

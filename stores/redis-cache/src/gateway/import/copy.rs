@@ -130,7 +130,7 @@ impl Import {
                 continue;
             };
             let reason = last
-                .filter(|it| **it == *error)
+                .filter(|previous| **previous == *error)
                 .unwrap_or_else(|| error.into());
             last = Some(reason.clone());
             backlog.fail(name, reason, now);
@@ -172,7 +172,9 @@ impl<'a> Copier<'a> {
             }
             match self.copy(&batch).await {
                 Ok(writes) => {
-                    let errors = writes.into_iter().map(|it| Some(it.err()?.to_string()));
+                    let errors = writes
+                        .into_iter()
+                        .map(|write| Some(write.err()?.to_string()));
                     self.import.settle(batch, errors, start);
                 }
                 Err(ImportError::Unavailable(reason)) => {
@@ -195,7 +197,7 @@ impl<'a> Copier<'a> {
         self.confirm(batch, &mut writes).await?;
         let expiring = batch.iter().zip(&writes);
         let expiring =
-            expiring.filter(|(_, it)| matches!(it, Ok(Write::Restore { expires: true })));
+            expiring.filter(|(_, write)| matches!(write, Ok(Write::Restore { expires: true })));
         let expiring = Vec::from_iter(expiring.map(|(name, _)| name));
         let transit = start.elapsed();
         self.fastest = self.fastest.min(transit);

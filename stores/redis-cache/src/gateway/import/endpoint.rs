@@ -33,7 +33,7 @@ impl Endpoint {
         timeout: Duration,
     ) -> Result<Self> {
         let invalid = |error: &dyn Display| ImportError::Invalid(format!("{role}: {error}"));
-        let server = Server::new(address, &RedisTls::default()).map_err(|it| invalid(&it))?;
+        let server = Server::new(address, &RedisTls::default()).map_err(|error| invalid(&error))?;
         if server.host_and_port().is_none() {
             return Err(invalid(&"expected a TCP address"));
         }
@@ -42,7 +42,7 @@ impl Endpoint {
             role,
             server,
             tls: files.clone(),
-            connector: connector.transpose().map_err(|it| invalid(&it))?,
+            connector: connector.transpose().map_err(|error| invalid(&error))?,
             timeout,
             import: Cell::new(None),
         })

@@ -72,7 +72,10 @@ impl Import {
         if config.servers.is_empty() {
             return Err(ImportError::Invalid("no old server is listed".into()));
         }
-        let servers = config.servers.iter().map(|it| source("old server", it));
+        let servers = config
+            .servers
+            .iter()
+            .map(|address| source("old server", address));
         Ok(Self {
             via: source("old proxy", &config.via)?,
             servers: servers.collect::<Result<_>>()?,
@@ -197,7 +200,7 @@ impl Import {
             if evicted > 0 {
                 return Err(ImportError::Evicted(evicted));
             }
-            try_join_all(self.servers.iter().map(|it| self.check_sample(it)))
+            try_join_all(self.servers.iter().map(|server| self.check_sample(server)))
                 .await
                 .map(drop)
         };

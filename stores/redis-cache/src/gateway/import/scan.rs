@@ -76,7 +76,7 @@ impl Import {
             connection.select(database).await?;
             for kind in ["hash", "list", "set", "zset", "stream"] {
                 let (_, names) = connection.page(0, PAGE_KEYS, &["TYPE", kind]).await?;
-                if let Some(name) = names.iter().find(|it| !it.starts_with(RESERVED_PREFIX)) {
+                if let Some(name) = names.iter().find(|name| !name.starts_with(RESERVED_PREFIX)) {
                     self.try_format(name).await?;
                 }
             }
@@ -141,7 +141,7 @@ impl Import {
         let mut cursor = 0;
         loop {
             let rate = self.config.scan_rate.filter(|_| !self.is_finishing.get());
-            let count = rate.map_or(PAGE_KEYS, |it| it.get().div_ceil(10).min(PAGE_KEYS));
+            let count = rate.map_or(PAGE_KEYS, |rate| rate.get().div_ceil(10).min(PAGE_KEYS));
             let start = Instant::now();
             let (next, names) = connection.page(cursor, count, filter).await?;
             for name in &names {

@@ -122,17 +122,22 @@ impl Probes {
             None => Vec::new(),
         };
         let target = self.target.ask(&import.target).await?;
-        let is_tracked = |answer: &Answer| trackers.iter().any(|it| it.run_id == answer.0);
-        let untracked = source.iter().find(|it| !is_tracked(it));
-        let is_old =
-            |answer: &Answer| is_tracked(answer) || untracked.is_some_and(|it| it.0 == answer.0);
+        let is_tracked =
+            |answer: &Answer| trackers.iter().any(|tracker| tracker.run_id == answer.0);
+        let untracked = source.iter().find(|other| !is_tracked(other));
+        let is_old = |answer: &Answer| {
+            is_tracked(answer) || untracked.is_some_and(|other| other.0 == answer.0)
+        };
         if target.iter().any(is_old) {
             return Err(ImportError::TargetIsSource);
         }
         if let Some((run_id, port, _)) = untracked.cloned() {
             for server in &import.servers {
                 let info: InfoDict = server.connect().await?.call(&["INFO", "server"]).await?;
-                if info.get::<String>("run_id").is_some_and(|it| it == run_id) {
+                if info
+                    .get::<String>("run_id")
+                    .is_some_and(|found| found == run_id)
+                {
                     return Err(server.error("it has restarted"));
                 }
             }
@@ -145,7 +150,7 @@ impl Probes {
             *known = (*known).max(*count);
         }
         let [source, target] =
-            [source, target].map(|side| Vec::from_iter(side.into_iter().map(|it| it.0)));
+            [source, target].map(|side| Vec::from_iter(side.into_iter().map(|answer| answer.0)));
         Ok(Survey { source, target })
     }
 }

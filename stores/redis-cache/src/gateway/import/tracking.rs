@@ -36,7 +36,8 @@ struct Untracked {
 impl Untracked {
     fn of(stats: &InfoDict) -> Self {
         let calls = |prefixes: &[&str]| {
-            let is_wanted = |command: &str| prefixes.iter().any(|it| command.starts_with(it));
+            let is_wanted =
+                |command: &str| prefixes.iter().any(|prefix| command.starts_with(prefix));
             let names = stats
                 .keys()
                 .filter(|name| name.strip_prefix("cmdstat_").is_some_and(is_wanted));
@@ -142,6 +143,15 @@ fn invalidate(import: &Import, server: &Endpoint, message: &Bytes) -> Result {
 /// That takes three heartbeats. The first may have been sent already. The reply to the second can precede
 /// an earlier write's invalidation, which Redis sends at the end of its event loop's turn.
 pub(super) async fn catch_up(trackers: &[Tracker]) {
-    let goals = Vec::from_iter(trackers.iter().map(|it| (it, it.heartbeats.get() + 3)));
-    until(|| goals.iter().all(|(it, goal)| it.heartbeats.get() >= *goal)).await;
+    let goals = Vec::from_iter(
+        trackers
+            .iter()
+            .map(|tracker| (tracker, tracker.heartbeats.get() + 3)),
+    );
+    until(|| {
+        goals
+            .iter()
+            .all(|(tracker, goal)| tracker.heartbeats.get() >= *goal)
+    })
+    .await;
 }

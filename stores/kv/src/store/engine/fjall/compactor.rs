@@ -114,7 +114,9 @@ impl Compactor {
     }
 
     pub fn wake(&self) {
-        self.thread.iter().for_each(|one| one.thread().unpark());
+        self.thread
+            .iter()
+            .for_each(|handle| handle.thread().unpark());
     }
 
     pub fn reports(&self) -> &Reports {

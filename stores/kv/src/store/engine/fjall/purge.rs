@@ -56,7 +56,7 @@ impl Census {
                 older.have(key)?
             } else {
                 let current = rows.tree.get_internal_entry(key, SeqNo::MAX);
-                (current.map_err(read_error)?).is_some_and(|one| one.key.seqno <= row.key.seqno)
+                (current.map_err(read_error)?).is_some_and(|found| found.key.seqno <= row.key.seqno)
             };
             bytes[usize::from(is_needed)] += (key.len() + row.value.len()) as u64 + ROW_BYTES;
             is_live.push(is_needed);

@@ -54,7 +54,13 @@ impl Origin {
             return None;
         }
         // Only another transition could have emptied and refilled the server meanwhile.
-        let transition = |lookup: &Lookup| lookup.snapshot().transition.as_ref().map(|it| it.id);
+        let transition = |lookup: &Lookup| {
+            lookup
+                .snapshot()
+                .transition
+                .as_ref()
+                .map(|transition| transition.id)
+        };
         // That takes over two epochs, which suffice to end a refill and hand the slot over.
         let is_copied = self.lookup.sets(slot).step >= Some(Step::CatchingUp);
         let has_stayed = takeover.floor <= epoch
@@ -81,7 +87,7 @@ impl Origin {
         let may_be_copied =
             !has_stayed || (!sets.old.contains(&owner) && sets.step < Some(copy_end));
         let lacks_all =
-            keys.len() == self.key_count && keys.iter().all(|it| has(it) == Some(false));
+            keys.len() == self.key_count && keys.iter().all(|key| has(key) == Some(false));
         (lacks_all && !may_be_copied && !self.is_interleaved).then_some(false)
     }
 }
@@ -108,7 +114,7 @@ impl Shared {
         let (attempt, run) = (&mut self.attempt, self.run.as_mut().ok_or(UNDECIDED)?);
         let place = (&*attempt, attempt.lookup.slot(&self.keys[0]));
         let text: String = resp::decode(reply).ok_or(UNDECIDED)?;
-        let takeover = Takeover::parse(&text).filter(|it| it.term > run.epoch);
+        let takeover = Takeover::parse(&text).filter(|takeover| takeover.term > run.epoch);
         // After a second change of owner, the write could have arrived from either former one.
         let (origin, takeover) = run.origin.take().zip(takeover).ok_or(UNDECIDED)?;
         let has_write = origin.has_reached(place, &self.keys, run.epoch, &takeover);

@@ -50,8 +50,8 @@ impl Flight {
                 image.refine(reply_of(command).and_then(resp::decode));
             }
             Ok(())
-        } else if let Some(carry) =
-            (shared.attempt.carry).take_if(|it| !it.is_fetching() || unit.access == Access::Fetch)
+        } else if let Some(carry) = (shared.attempt.carry)
+            .take_if(|carry| !carry.is_fetching() || unit.access == Access::Fetch)
         {
             self.advance_carry(&mut shared, carry, &unit, clock)
         } else if unit.access == Access::Store {
@@ -129,9 +129,10 @@ impl Flight {
             let since = *attempt.waiting_since.get_or_insert(clock.elapsed);
             // The clock starts again when another flight makes progress.
             let is_overdue = |image| clock.elapsed.abs_diff(since) >= predecessor_timeout(image);
-            let needed = (shared.keys.iter().zip(images).zip(letters.chars()))
-                .filter(|((_, it), letter)| *letter == 'N' || (*letter == 'W' && is_overdue(it)));
-            let carry = Carry::of(needed.map(|it| it.0), attempt.owner, &attempt.peers);
+            let needed = (shared.keys.iter().zip(images).zip(letters.chars())).filter(
+                |((_, image), letter)| *letter == 'N' || (*letter == 'W' && is_overdue(image)),
+            );
+            let carry = Carry::of(needed.map(|pair| pair.0), attempt.owner, &attempt.peers);
             attempt.carry = attempt.carry.take().or(carry);
             self.waits = attempt.carry.is_none();
         } else {
@@ -150,13 +151,13 @@ impl Flight {
         let (steps, commands): (Vec<_>, Vec<_>) = unit
             .commands
             .into_iter()
-            .partition(|it| it.kind == Kind::Step);
+            .partition(|command| command.kind == Kind::Step);
         // `merge` returns a string of letters.
         let letters = steps
             .iter()
             .filter_map(reply_of)
-            .filter(|it| it.starts_with(b"$"));
-        self.dropped += letters.flatten().filter(|it| **it == b'D').count() as u64;
+            .filter(|reply| reply.starts_with(b"$"));
+        self.dropped += letters.flatten().filter(|letter| **letter == b'D').count() as u64;
         if let Stage::Peeked(images) = &shared.attempt.stage
             && shared.has_more(images)
         {
@@ -211,7 +212,7 @@ impl Flight {
             }
         }
         // Even if no command ran, the key's next replay starts from the new version.
-        let has_replay = images.iter().flatten().any(|it| it.replay.is_some());
+        let has_replay = images.iter().flatten().any(|image| image.replay.is_some());
         if !has_replay && writes.iter().all(|op| op.command.is_rejected) {
             self.is_done = true;
             return Ok(());
@@ -219,7 +220,7 @@ impl Flight {
         let (was_exact, origin) = match shared.run.take() {
             Some(run) => (run.is_exact, run.origin),
             None => {
-                let version = images.iter().flatten().map(|it| it.version).min();
+                let version = images.iter().flatten().map(|image| image.version).min();
                 let origin = version.map(|version| Origin {
                     lookup: attempt.lookup.clone(),
                     version,
@@ -258,7 +259,7 @@ fn unfetched<'a>(
     keys: &'a [Bytes],
     images: &'a [Image],
 ) -> impl Iterator<Item = (&'a Bytes, &'a Image)> {
-    (keys.iter().zip(images)).filter(|(_, it)| it.is_exact() && it.needs_fetch())
+    (keys.iter().zip(images)).filter(|(_, image)| image.is_exact() && image.needs_fetch())
 }
 
 fn images_of(steps: &[Command], keys: &[Bytes]) -> Result<Vec<Image>, String> {
