@@ -74,13 +74,13 @@ pub enum SnapshotRefused {
 impl SnapshotRefused {
     /// Whether the snapshot was rejected only because the client already has this epoch or a newer one.
     #[must_use]
-    pub fn is_old_news(&self) -> bool {
+    pub(crate) fn is_old_news(&self) -> bool {
         matches!(self.decoding(), Some(DecodeError::NotNewer { .. }))
     }
 
     /// Whether the snapshot is intact but needs a newer version of this library.
     #[must_use]
-    pub fn needs_upgrade(&self) -> bool {
+    pub(crate) fn needs_upgrade(&self) -> bool {
         match self.decoding() {
             Some(DecodeError::Format { found, expected }) => found > expected,
             Some(

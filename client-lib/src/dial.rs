@@ -134,7 +134,7 @@ impl Dial {
 
     /// The connect timeout, plus 5 s if connections start with a TLS handshake.
     #[must_use]
-    pub fn setup_timeout(&self) -> Duration {
+    pub(crate) fn setup_timeout(&self) -> Duration {
         let connect = self.settings.connect_timeout;
         match self.credentials().map(Tls::mode) {
             None | Some(Mode::Accept) => connect,

@@ -2,9 +2,7 @@
 //!
 //! ```text
 //!   Heat::touch(key)     counts a request and classifies the key
-//!   Heat::warmth(key)    classifies the key without counting
 //!   Together::read       coalesces concurrent reads of one key   (stale reads only)
-//!   part_of(key, n)      splits a key across several owners      (counters, broadcasts)
 //! ```
 //!
 //! The caller can add a near-cache: fill it with [`Warmth::Hot`] keys for as long as stale values are
@@ -113,12 +111,6 @@ impl Heat {
         self.classify(counts.top.count(key))
     }
 
-    /// Classifies `key` without counting a request. Use this in a near-cache whose router already counts.
-    pub fn warmth(&self, key: &[u8]) -> Warmth {
-        let requests = self.counts().top.count(key);
-        self.classify(requests)
-    }
-
     fn classify(&self, requests: u64) -> Warmth {
         if self.config.limit.is_some_and(|limit| requests > limit) {
             Warmth::TooHot(requests)
@@ -192,17 +184,6 @@ impl<V: Clone> Together<V> {
     }
 }
 
-/// Returns the key of one part of a split hot key. Parts hash independently, which spreads the load over
-/// many owners. Write to any part and read all of them, as for a counter, or the reverse.
-#[must_use]
-pub fn part_of(key: &[u8], part: u16) -> Vec<u8> {
-    let mut piece = Vec::with_capacity(key.len() + 3);
-    piece.extend_from_slice(key);
-    piece.push(b'#');
-    piece.extend_from_slice(&part.to_be_bytes());
-    piece
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
@@ -229,8 +210,6 @@ mod tests {
             }
         }
         assert_eq!(heat.hottest()[0], (b"celebrity".to_vec(), 1_000));
-        assert_eq!(heat.warmth(b"celebrity"), Warmth::TooHot(1_000));
-        assert_eq!(heat.warmth(b"nobody"), Warmth::Cool);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(heat.touch(b"celebrity"), Warmth::Cool);
     }
@@ -263,12 +242,5 @@ mod tests {
             together.read(b"k", slow(false)),
         );
         assert_eq!(answers, (Err(3), Ok(4)));
-    }
-
-    #[test]
-    fn splitting_a_hot_key_gives_distinct_keys_with_a_common_prefix() {
-        let pieces: std::collections::BTreeSet<_> = (0..300).map(|at| part_of(b"k", at)).collect();
-        assert_eq!(pieces.len(), 300);
-        assert!(pieces.iter().all(|piece| piece.starts_with(b"k#")));
     }
 }

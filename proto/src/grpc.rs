@@ -27,7 +27,7 @@ pub const CLUSTER_ID_METADATA: &str = "annulus-cluster-id";
 /// The reason with which a server refuses a call that is meant for another cluster.
 pub const WRONG_CLUSTER: &str = "WrongCluster";
 /// The `domain` of every `google.rpc.ErrorInfo`.
-pub const ERROR_DOMAIN: &str = "annulus";
+pub(crate) const ERROR_DOMAIN: &str = "annulus";
 
 /// The longest error message, in bytes. It is sent twice, percent-encoded and in Base64, and gRPC's C and
 /// Java libraries allow only 8 KiB of headers.

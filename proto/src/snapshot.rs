@@ -21,7 +21,7 @@ pub use placement::placement;
 pub use services::services;
 
 /// Slots per slot section and per target section.
-pub const SLOTS_PER_SECTION: usize = 1_024;
+pub(crate) const SLOTS_PER_SECTION: usize = 1_024;
 
 /// The suffix of the hash name in a ring with hash tags. Clients that predate hash tags refuse the unknown
 /// name instead of misrouting keys.

@@ -711,7 +711,7 @@ impl EpochGuard {
     ///
     /// # Errors
     /// [`Refusal`].
-    pub async fn admit_fenced(&self, slot: Slot, stamp: SourceStamp) -> Result<(), Refusal> {
+    pub(crate) async fn admit_fenced(&self, slot: Slot, stamp: SourceStamp) -> Result<(), Refusal> {
         self.admit_or_wait(|| -> Result<(), Verdict> {
             let view = self.inner.view.load();
             view.await_epoch(stamp.generation, stamp.epoch)?;

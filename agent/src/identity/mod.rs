@@ -243,7 +243,7 @@ impl Identity {
     }
 
     /// Resets the identity with a new data-directory ID, after the node's data was discarded.
-    pub fn be_reborn(&mut self) {
+    pub(crate) fn be_reborn(&mut self) {
         *self = Self {
             // Keep the epoch, because peers and clients must never see it go backward.
             generation: self.generation,

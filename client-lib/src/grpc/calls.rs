@@ -118,7 +118,7 @@ impl Call {
 
     /// Whether a repetition of the request could apply something twice.
     #[must_use]
-    pub fn may_have_written(&self) -> bool {
+    pub(crate) fn may_have_written(&self) -> bool {
         self.has_written.load(Ordering::Relaxed)
             || self.calls.detached_writes(self.routed) != self.detached_before
     }

@@ -11,7 +11,6 @@ use std::{
 };
 
 use annulus_ring::Endpoint;
-use annulus_security::KeptChannel;
 use bytes::Bytes;
 use http::{HeaderMap, request::Parts};
 use http_body::{Frame, SizeHint};
@@ -71,14 +70,6 @@ impl Held {
     /// # Errors
     /// [`CallError::Unavailable`] if the request was certainly not sent, else [`CallError::Unknown`].
     pub async fn send(self, channel: Channel) -> Result<http::Response<Body>, CallError> {
-        self.call(channel).await
-    }
-
-    /// Sends the request over a channel that reconnects when the wrong node responds.
-    ///
-    /// # Errors
-    /// As [`Self::send`].
-    pub async fn send_over(self, channel: KeptChannel) -> Result<http::Response<Body>, CallError> {
         self.call(channel).await
     }
 

@@ -71,7 +71,7 @@ pub fn deadline(request: &HeaderMap) -> Option<Deadline> {
 
 /// When the caller of a request that arrives now stops waiting for its response to begin, if it has said so.
 #[must_use]
-pub fn answer_by(request: &HeaderMap) -> Option<Deadline> {
+pub(crate) fn answer_by(request: &HeaderMap) -> Option<Deadline> {
     deadline(request).or_else(|| timeout(request, headers::WAIT))
 }
 

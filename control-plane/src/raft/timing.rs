@@ -53,7 +53,7 @@ impl Timing {
 
     /// The timeout of a vote request, which allows for a new connection, one round trip and a disk sync.
     #[must_use]
-    pub fn vote_timeout(self) -> Duration {
+    pub(crate) fn vote_timeout(self) -> Duration {
         self.elections(2)
     }
 
@@ -64,7 +64,7 @@ impl Timing {
 
     /// How long a request waits for a leader: one failover, including split votes.
     #[must_use]
-    pub fn leader_wait(self) -> Duration {
+    pub(crate) fn leader_wait(self) -> Duration {
         self.elections(10)
     }
 

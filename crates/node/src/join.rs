@@ -29,7 +29,7 @@ pub const KEYS: &str = "join operator_cert operator_key";
 /// How often a data node checks whether the leader has accepted it. This makes no call.
 pub const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest delay between two reads of the ring, while the join is queued or the servers are unavailable.
-pub const MAX_POLL_DELAY: Duration = Duration::from_secs(30);
+pub(crate) const MAX_POLL_DELAY: Duration = Duration::from_secs(30);
 /// The longest delay after a refusal, which usually lasts until an operator acts.
 const MAX_REFUSAL_DELAY: Duration = Duration::from_secs(5 * 60);
 /// The longest delay between two checks of the operator's certificate.
@@ -72,7 +72,7 @@ impl JoinArgs {
 
     /// Logs a warning, now and until the process ends, while the operator's certificate is overdue. It may
     /// stay unused for months, so no handshake would reveal that.
-    pub fn watch_certificate(&self, global: &Global) {
+    pub(crate) fn watch_certificate(&self, global: &Global) {
         if self.operator_cert.is_none() {
             return;
         }
@@ -140,7 +140,7 @@ pub fn not_allowed(identity: impl std::fmt::Display, ring: &RingName) -> Failure
 }
 
 /// Fails unless `ring` is a cache ring. `what` names the kind of node.
-pub fn check_cache(ring: &v1::RingStatus, what: &str) -> Result {
+pub(crate) fn check_cache(ring: &v1::RingStatus, what: &str) -> Result {
     if ring.kind.parse() == Ok(annulus_ring::RingKind::Cache) {
         return Ok(());
     }
@@ -314,7 +314,7 @@ fn next_step(ring: &v1::RingStatus, node: &str, incarnation: u64, followed: Opti
 }
 
 /// The open change that makes `node` a member.
-pub fn open_join(ring: &v1::RingStatus, node: &str) -> Option<u64> {
+pub(crate) fn open_join(ring: &v1::RingStatus, node: &str) -> Option<u64> {
     let open = ring.changes.iter().find(|change| {
         let joins = (ChangeKind::of(&change.kind) == ChangeKind::Join && change.node == node)
             || change.replacement.as_deref() == Some(node);

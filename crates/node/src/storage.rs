@@ -13,7 +13,7 @@ use annulus_cli_base::{exit::Result, fill, input::values::parse_size};
 /// Storage settings.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 #[serde(default)]
-pub struct StorageArgs {
+pub(crate) struct StorageArgs {
     /// Storage engine: fjall or redb. A data directory keeps its engine [default: the directory's,
     /// or fjall]
     #[arg(long, value_name = "NAME", value_parser = parse_engine)]

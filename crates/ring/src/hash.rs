@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 mod bare;
 mod murmur3;
 
-pub use bare::{SLOTS_OF_CRC16, crc16_hash_tag_slot, crc16_xmodem, fnv1a_64, hash_tag, mix64};
+pub use bare::{SLOTS_OF_CRC16, crc16_hash_tag_slot, fnv1a_64, hash_tag, mix64};
 
 /// A hash function by its name on the wire.
 #[derive(

@@ -29,9 +29,9 @@ use md5::{Digest, Md5};
 use crate::{Handle, Weight, rounding::Rounded};
 
 /// The nominal number of points per server, at equal weights and without rounding.
-pub const POINTS_PER_SERVER: u64 = 160;
+pub(crate) const POINTS_PER_SERVER: u64 = 160;
 /// The port that clients leave out of a server's name.
-pub const DEFAULT_PORT: u16 = 11_211;
+pub(crate) const DEFAULT_PORT: u16 = 11_211;
 /// twemproxy formats `name-g` into a buffer that holds this many bytes.
 const TWEMPROXY_LABEL_BYTES: usize = 272;
 

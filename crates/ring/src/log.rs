@@ -18,7 +18,7 @@ pub const FRACTION_BITS: u32 = 57;
 /// The table has 2^11 intervals.
 const INDEX_BITS: u32 = 11;
 /// Entries of the table; the last is log2(2).
-pub const TABLE_LEN: usize = (1 << INDEX_BITS) + 1;
+pub(crate) const TABLE_LEN: usize = (1 << INDEX_BITS) + 1;
 
 /// `log2(1 + i/2048)` in units of 2^-57.
 pub static TABLE: [u64; TABLE_LEN] = table();

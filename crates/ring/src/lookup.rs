@@ -241,7 +241,7 @@ impl Lookup {
     /// # Errors
     /// As [`Lookup::route`].
     #[inline(always)]
-    pub fn route_hash(&self, hash: u64) -> Result<Route<'_>, LookupError> {
+    pub(crate) fn route_hash(&self, hash: u64) -> Result<Route<'_>, LookupError> {
         // Equal to `Slot::of`, but faster: it uses only the hash's upper half, so the CPU need not wait for
         // XXH3's last step, which changes only the lower half.
         let slot = Slot((hash >> 32) as u32 >> self.shift);

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// Longest node id, zone or ring name, in bytes.
 pub const MAX_NAME_BYTES: usize = 63;
 /// Longest endpoint, in bytes.
-pub const MAX_ENDPOINT_BYTES: usize = 255;
+pub(crate) const MAX_ENDPOINT_BYTES: usize = 255;
 
 /// Why a name was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -127,13 +127,6 @@ impl RangeTable {
         &self.tokens
     }
 
-    /// rf handles per token, in the order of [`RangeTable::tokens`]. Short replica sets are padded with
-    /// [`Handle::NONE`].
-    #[must_use]
-    pub fn padded_handles(&self) -> &[Handle] {
-        &self.handles
-    }
-
     /// The token range at index `at`.
     ///
     /// # Panics

@@ -27,7 +27,7 @@ pub const MAX_TOKEN_COUNT: u32 = 16_384;
 /// The most tokens in one running ring. They add about 5 MB to a snapshot.
 pub const MAX_RING_TOKENS: u64 = 1 << 19;
 /// The largest product of slots and nodes in a rendezvous ring, which scores every such pair.
-pub const MAX_RENDEZVOUS_PAIRS: u64 = 1 << 26;
+pub(crate) const MAX_RENDEZVOUS_PAIRS: u64 = 1 << 26;
 
 /// The hash applied to node IDs. It is independent of the key hash, because a weak hash would cluster the
 /// tokens of similar names.

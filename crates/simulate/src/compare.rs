@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The token counts, per unit of weight, of the compared token rings.
-pub const RING_TOKENS: [u32; 4] = [1, 100, 160, 256];
+pub(crate) const RING_TOKENS: [u32; 4] = [1, 100, 160, 256];
 
 /// The inputs of a comparison.
 #[derive(Clone, Debug, PartialEq)]

@@ -25,7 +25,7 @@ pub const MAX_LINE_BYTES: usize = 64 * 1024;
 /// How many distinct keys of a file are remembered to detect repeats. Takes at most 144 MiB.
 pub const MAX_REMEMBERED: usize = 4 << 20;
 /// Sums of bytes and requests stay below this, so that every JSON reader holds them exactly.
-pub const MAX_SUM: u64 = 1 << 53;
+pub(crate) const MAX_SUM: u64 = 1 << 53;
 /// The maximum number of synthetic keys.
 pub const MAX_SYNTHETIC: u64 = 1_000_000_000;
 /// The number of keys between progress updates.

@@ -119,7 +119,11 @@ impl Layout {
     ///
     /// # Errors
     /// [`InputError::Setting`] for what a running ring does not support.
-    pub fn parse_live(name: &str, bits: u8, tokens: Option<u32>) -> Result<Self, InputError> {
+    pub(crate) fn parse_live(
+        name: &str,
+        bits: u8,
+        tokens: Option<u32>,
+    ) -> Result<Self, InputError> {
         if !slots::SLOT_BITS.contains(&bits) {
             return Err(setting("--slot-bits", bits, "1 to 20"));
         }
@@ -395,7 +399,7 @@ impl Map {
     /// Estimates the size of the update from `before` to this map: the changed slots with their replica
     /// sets, the tokens of new nodes, and one entry per changed node.
     #[must_use]
-    pub fn delta_bytes(&self, before: &Self, nodes: (&Nodes, &Nodes)) -> u64 {
+    pub(crate) fn delta_bytes(&self, before: &Self, nodes: (&Nodes, &Nodes)) -> u64 {
         let changed = changed(nodes.0, nodes.1);
         let width = handle_bits(nodes.1);
         let table_bytes = |old: &SlotTable, new: &SlotTable| {

@@ -9,7 +9,7 @@ use std::{
 use crate::{InputError, error::file_error, keys::MAX_LINE_BYTES, progress::Progress};
 
 /// The longest line that [`Lines::new`] accepts.
-pub const MAX_STREAM_LINE_BYTES: usize = 1 << 20;
+pub(crate) const MAX_STREAM_LINE_BYTES: usize = 1 << 20;
 
 /// Numbered lines of a file or stream.
 ///

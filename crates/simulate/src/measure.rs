@@ -16,7 +16,7 @@ use crate::{
 const SAMPLE_KEYS: usize = 1 << 16;
 const SAMPLE_BYTES: usize = 8 << 20;
 /// With more nodes than this, the load after a failover is not measured, because that needs n^2 counters.
-pub const MAX_TAKEOVER_NODES: usize = 1_024;
+pub(crate) const MAX_TAKEOVER_NODES: usize = 1_024;
 
 /// A node set and the map built for it.
 #[derive(Debug)]
@@ -372,7 +372,7 @@ impl Balance {
 
     /// Computes the balance from each node's ratio of actual to fair share.
     #[must_use]
-    pub fn of_ratios(ratios: &[f64]) -> Self {
+    pub(crate) fn of_ratios(ratios: &[f64]) -> Self {
         let count = ratios.len().max(1) as f64;
         let mean = ratios.iter().sum::<f64>() / count;
         let variance = ratios

@@ -15,11 +15,11 @@ use crate::{
 };
 
 /// The default number of synthetic keys.
-pub const DEFAULT_KEYS: u64 = 1_000_000;
+pub(crate) const DEFAULT_KEYS: u64 = 1_000_000;
 /// The default Zipf exponent, as in YCSB.
-pub const DEFAULT_ZIPF: f64 = 0.99;
+pub(crate) const DEFAULT_ZIPF: f64 = 0.99;
 /// The default events, one of each kind.
-pub const DEFAULT_EVENTS: [&str; 5] =
+pub(crate) const DEFAULT_EVENTS: [&str; 5] =
     ["join +1", "drain n1", "fail n2", "weight n3 2", "flap n4 3"];
 
 /// Simulation options, set by flags or by TOML keys of the same names.

@@ -15,7 +15,7 @@ pub const MAX_BATCH_BYTES: usize = 4 << 20;
 /// The maximum gRPC message size in bytes, on clients and nodes. A full encoded batch fits.
 pub const MAX_MESSAGE_BYTES: usize = 8 << 20;
 /// The maximum number of slots in one request of an export.
-pub const MAX_EXPORT_SLOTS: usize = 128;
+pub(crate) const MAX_EXPORT_SLOTS: usize = 128;
 /// The maximum length of a tag in bytes. The minimum is 1.
 pub const MAX_TAG_BYTES: usize = 200;
 /// The maximum length of a key within a tag, in bytes. The minimum is 1.
@@ -147,7 +147,7 @@ pub fn check_key(key: &[u8]) -> Result<(), LimitError> {
 ///
 /// # Errors
 /// As [`check_key`], and [`LimitError::ValueTooLong`].
-pub fn check_write(key: &[u8], value: Option<&[u8]>) -> Result<(), LimitError> {
+pub(crate) fn check_write(key: &[u8], value: Option<&[u8]>) -> Result<(), LimitError> {
     check_key(key)?;
     match value.map_or(0, <[u8]>::len) {
         found if found > MAX_VALUE_BYTES => Err(LimitError::ValueTooLong { found }),
@@ -159,7 +159,7 @@ pub fn check_write(key: &[u8], value: Option<&[u8]>) -> Result<(), LimitError> {
 ///
 /// # Errors
 /// [`LimitError::BatchTooLong`], [`LimitError::BatchTooLarge`].
-pub fn check_batch<'a>(
+pub(crate) fn check_batch<'a>(
     items: impl ExactSizeIterator<Item = (&'a Bytes, Option<&'a Bytes>)>,
 ) -> Result<(), LimitError> {
     let found = items.len();

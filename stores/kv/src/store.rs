@@ -433,7 +433,7 @@ impl Store {
 
     /// For tests: delays every later repair of a complete replica by `by`.
     #[doc(hidden)]
-    pub fn take_repairs_late(&self, by: Duration) {
+    pub(crate) fn take_repairs_late(&self, by: Duration) {
         // Only the first call, at startup, has an effect.
         let _ = self.inner.shared.repairs_late.set(by);
     }

@@ -265,7 +265,7 @@ impl NodeReport {
 
     /// Whether it has paused incoming copies for lack of disk space.
     #[must_use]
-    pub fn is_low_on_space(&self) -> bool {
+    pub(crate) fn is_low_on_space(&self) -> bool {
         self.full || Some(self.free_bytes) < self.reserve_bytes
     }
 

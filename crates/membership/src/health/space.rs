@@ -50,7 +50,7 @@ impl Shortage {
 
     /// The warning for a cache node whose `room` is memory.
     #[must_use]
-    pub fn memory_warning(&self) -> String {
+    pub(crate) fn memory_warning(&self) -> String {
         let (node, room) = (&self.node, ByteSize(self.room));
         format!(
             "{node} has {room} of memory left for incoming keys, so the change is likely to drop or \
@@ -229,7 +229,7 @@ impl Disks {
 
     /// The nodes that lack room for the replicas of the member that `change` declares dead. It needs no placement.
     #[must_use]
-    pub fn removal_shortages(&self, ring: &RingState, change: &Change) -> Vec<Shortage> {
+    pub(crate) fn removal_shortages(&self, ring: &RingState, change: &Change) -> Vec<Shortage> {
         let dead = change.forced_removal().map(|(node, _)| node);
         match (
             dead.and_then(|node| ring.members.get(node)),

@@ -11,13 +11,13 @@ use crate::model::{ChangeId, HashCache, PlanId, RequestDigest, RequestId, State}
 /// How many records of ring changes are kept.
 pub const MAX_RING_RECORDS: usize = 5_000;
 /// How many records of server changes, backups and access changes are kept.
-pub const MAX_CLUSTER_RECORDS: usize = 1_000;
+pub(crate) const MAX_CLUSTER_RECORDS: usize = 1_000;
 /// How many records of rejected requests are kept.
 pub const MAX_REJECTED_RECORDS: usize = 1_000;
 /// How many records of the load balancer's rounds are kept.
-pub const MAX_BALANCE_RECORDS: usize = 1_000;
+pub(crate) const MAX_BALANCE_RECORDS: usize = 1_000;
 /// How many records of external rings' switches and deletions are kept.
-pub const MAX_MOVE_RECORDS: usize = 5_000;
+pub(crate) const MAX_MOVE_RECORDS: usize = 5_000;
 /// The name of the action that gives a move's slots to their new replicas.
 pub const SWITCH_SLOTS: &str = "switch_slots";
 /// The name of the action that removes the copy that a move has left behind.

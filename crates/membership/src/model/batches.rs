@@ -26,7 +26,7 @@ impl RunningBatches {
 
     /// The number of slots that planned batches may have sealed.
     #[must_use]
-    pub fn sealed_slots(&self) -> usize {
+    pub(crate) fn sealed_slots(&self) -> usize {
         self.planned().map(|batch| batch.slots.len()).sum()
     }
 }

@@ -48,7 +48,7 @@ impl DeletedRings {
 impl State {
     /// Generations of this name up to the returned one belong to deleted rings; 0 if none is known.
     #[must_use]
-    pub fn deleted_generation(&self, name: &RingName) -> Generation {
+    pub(crate) fn deleted_generation(&self, name: &RingName) -> Generation {
         let recreated = self.rings.get(name).map(|ring| ring.deleted_generation);
         recreated
             .or_else(|| self.deleted.get(name))

@@ -51,7 +51,7 @@ pub use self::{
     plan::{MAX_PLAN_CHANGES, Plan, PlanId},
     rejection::{BatchFault, EvidenceFault, LayoutFault, PermitFault, Rejection, TargetFault},
     rings::Rings,
-    sidecars::{MAX_INSTANCE_BYTES, Requester, STATE_LOSS_MS, Sidecars, StateLoss},
+    sidecars::{MAX_INSTANCE_BYTES, Requester, Sidecars, StateLoss},
     spans::Spans,
     state::{
         ChangePhase, ChangeRecord, HandoverBatch, KnownDirectory, Maintenance, PendingSettings,

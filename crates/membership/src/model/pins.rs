@@ -100,7 +100,7 @@ impl Pins {
     }
 
     /// A replacement takes over the pins of the node that it replaces.
-    pub fn hand_on(&mut self, node: &NodeId, by: &NodeId) {
+    pub(crate) fn hand_on(&mut self, node: &NodeId, by: &NodeId) {
         for row in self.0.values_mut() {
             if let Some(kind) = row.remove(node) {
                 row.insert(by.clone(), kind);

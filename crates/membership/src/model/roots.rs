@@ -14,7 +14,7 @@ use crate::model::{CopyEvidence, Root};
 ///
 /// A deeper tree is unnecessary, because a mismatch is traced through the reports themselves.
 #[derive(Debug)]
-pub struct RootBuilder {
+pub(crate) struct RootBuilder {
     sources: Sha256,
     ranges: Sha256,
     count: u32,
@@ -48,7 +48,7 @@ impl RootBuilder {
     }
 
     /// Closes the group of slots that were added for one source owner.
-    pub fn end_source(&mut self, source: &NodeId) {
+    pub(crate) fn end_source(&mut self, source: &NodeId) {
         let mut ranges = std::mem::replace(&mut self.ranges, ranges());
         ranges.update(self.count.to_be_bytes());
         self.count = 0;

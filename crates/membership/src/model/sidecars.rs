@@ -6,7 +6,7 @@ use annulus_ring::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// How long a loss of state is shown, in ms of the wall clock.
-pub const STATE_LOSS_MS: u64 = 15 * 60 * 1000;
+pub(crate) const STATE_LOSS_MS: u64 = 15 * 60 * 1000;
 /// The longest ID of a service's process, in bytes.
 pub const MAX_INSTANCE_BYTES: usize = 64;
 

@@ -465,7 +465,7 @@ fn is_zero(count: &u8) -> bool {
 impl PendingSettings {
     /// Whether nothing is set.
     #[must_use]
-    pub fn is_nothing(&self) -> bool {
+    pub(crate) fn is_nothing(&self) -> bool {
         *self == Self::default()
     }
 }

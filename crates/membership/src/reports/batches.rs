@@ -8,9 +8,9 @@ use annulus_ring::{Handle, NodeId, Slot};
 use crate::model::{BatchId, HandoverBatch, RingState};
 
 /// The delay before an owner and successor retry after their batch timed out, in ms.
-pub const BATCH_RETRY_DELAY_MS: u64 = 1_000;
+pub(crate) const BATCH_RETRY_DELAY_MS: u64 = 1_000;
 /// How long a planned handover may keep slots sealed before the leader aborts it, in ms.
-pub const SEAL_BUDGET_MS: u64 = 2_000;
+pub(crate) const SEAL_BUDGET_MS: u64 = 2_000;
 /// The failover timeout doubles at most this many times.
 const MAX_DOUBLINGS: u32 = 10;
 /// The failover timeout returns to its default once the owner has had no batch for this long, in ms.

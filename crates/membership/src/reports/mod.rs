@@ -33,6 +33,7 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Availability, Epoch, NodeId, TransitionId};
 
+pub(crate) use self::movers::MOVER_TIMEOUT_MS;
 pub(crate) use self::movers::Unevenness;
 use self::{
     assignments::Assignments,
@@ -41,7 +42,7 @@ use self::{
 };
 pub use self::{
     gaps::Gaps,
-    movers::{MOVER_TIMEOUT_MS, Movers},
+    movers::Movers,
     node::{
         Digest, Held, MoveProgress, NodeReport, Progress, ReplicaProgress, Report, ServiceReport,
         SlotReport, StoreReset,

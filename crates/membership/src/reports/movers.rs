@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// A mover counts as connected for this long after a call, in ms. An idle one calls at least twice as often.
-pub const MOVER_TIMEOUT_MS: u64 = DEFAULT_LEASE_MS;
+pub(crate) const MOVER_TIMEOUT_MS: u64 = DEFAULT_LEASE_MS;
 /// The most movers that are listed by name.
 const MAX_MOVERS: usize = 64;
 /// The delay after a task's first failure, in ms. It doubles with each further one.
@@ -141,7 +141,7 @@ impl Movers {
 
     /// For how long no mover has called this leader, in ms.
     #[must_use]
-    pub fn quiet_ms(&self, now_ms: u64) -> u64 {
+    pub(crate) fn quiet_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.quiet_since_ms.unwrap_or(now_ms))
     }
 

@@ -93,7 +93,7 @@ impl From<Unsupported> for Rejection {
 impl RingState {
     /// Whether the balancer is on, and the ring's settings support it.
     #[must_use]
-    pub fn balances_load(&self) -> bool {
+    pub(crate) fn balances_load(&self) -> bool {
         self.balance.settings.mode == Mode::On && Unsupported::of(self).is_none()
     }
 

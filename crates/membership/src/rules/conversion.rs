@@ -18,7 +18,7 @@ use crate::model::{Conversion, Coordinates, RingState, pins::Pins};
 impl RingState {
     /// The current settings that map keys to slots.
     #[must_use]
-    pub fn coordinates(&self) -> Coordinates {
+    pub(crate) fn coordinates(&self) -> Coordinates {
         Coordinates {
             hash: self.config.hash,
             slot_bits: self.config.slot_bits,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Epoch, Handle, NodeId, Slot, Step};
 
-pub use crate::model::roots::RootBuilder;
+pub(crate) use crate::model::roots::RootBuilder;
 use crate::model::{RingState, Root, TransitionState};
 
 /// The acknowledgements and proofs that a step needs before it can end.

@@ -184,7 +184,7 @@ impl NodeView {
     ///
     /// # Errors
     /// A [`Refusal`] if the node is not in the read set or has no live replica.
-    pub fn judge_reader(&self, slot: Slot, stamp: Stamp) -> Result<(), Refusal> {
+    pub(crate) fn judge_reader(&self, slot: Slot, stamp: Stamp) -> Result<(), Refusal> {
         let sets = self.sets(slot);
         let read_set = sets.read_set();
         if self.own.is_none_or(|own| !read_set.contains(&own)) {

@@ -33,7 +33,7 @@ pub fn mix64(value: u64) -> u64 {
 /// CRC-16/XMODEM: polynomial 0x1021, initial value 0, not reflected. It is computed bit by bit, so it
 /// suits comparison tools but not a hot path.
 #[must_use]
-pub fn crc16_xmodem(key: &[u8]) -> u16 {
+pub(crate) fn crc16_xmodem(key: &[u8]) -> u16 {
     key.iter().fold(0, |crc, byte| {
         (0..8).fold(crc ^ u16::from(*byte) << 8, |crc, _| {
             let carry = if crc & 0x8000 == 0 { 0 } else { 0x1021 };

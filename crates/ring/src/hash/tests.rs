@@ -2,7 +2,7 @@
 
 use std::hash::Hasher;
 
-use super::*;
+use super::{bare::crc16_xmodem, *};
 
 #[test]
 fn xxh3_matches_its_reference_implementation() {

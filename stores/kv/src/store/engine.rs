@@ -26,7 +26,7 @@ pub const FJALL: EngineKind = EngineKind {
 };
 /// A copy-on-write B-tree. It writes more per change, reads its whole file at each start, and reuses freed
 /// space instead of returning it.
-pub const REDB: EngineKind = EngineKind::new("redb", redb::open);
+pub(crate) const REDB: EngineKind = EngineKind::new("redb", redb::open);
 /// The engines that come with this crate.
 pub const BUILT_IN: [EngineKind; 2] = [FJALL, REDB];
 

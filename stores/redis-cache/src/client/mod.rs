@@ -122,7 +122,7 @@ impl CacheClient {
     ///
     /// # Errors
     /// [`CacheError::Server`] if an address is invalid.
-    pub fn with_servers(
+    pub(crate) fn with_servers(
         mut self,
         servers: impl IntoIterator<Item = (NodeId, String)>,
     ) -> Result<Self, CacheError> {

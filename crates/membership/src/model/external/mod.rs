@@ -37,7 +37,7 @@ pub const MOVE_LIMITS: RangeInclusive<u32> = 1..=64;
 /// The most moves that run beside a transition's, to change owners.
 pub const MAX_HANDOVERS: usize = 4;
 /// The most deletions that are claimed at a time.
-pub const MAX_DELETIONS: usize = 2;
+pub(crate) const MAX_DELETIONS: usize = 2;
 /// With at most this many slots waiting, a snapshot's target lists no finished ones.
 pub const MAX_EXACT_TARGET: usize = 1_024;
 /// The longest cursor or error text of a task, in bytes.

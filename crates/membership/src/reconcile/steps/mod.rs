@@ -37,7 +37,7 @@ pub(crate) use self::{
     tidy::even_owners,
 };
 pub use self::{expire::FORGET_AFTER_MS, start::starting};
-pub use crate::reports::batches::{BATCH_RETRY_DELAY_MS, SEAL_BUDGET_MS};
+pub(crate) use crate::reports::batches::SEAL_BUDGET_MS;
 use crate::{
     decide::collected,
     health::fleet::joint_blocker,

@@ -51,12 +51,6 @@ impl Snapshot {
     pub fn ops_per_second(&self) -> f64 {
         per_second(self.reads + self.acknowledged(), self.elapsed)
     }
-
-    /// Acknowledged writes per second, over the whole run.
-    #[must_use]
-    pub fn writes_per_second(&self) -> f64 {
-        per_second(self.acknowledged(), self.elapsed)
-    }
 }
 
 fn per_second(count: u64, elapsed: Duration) -> f64 {
