@@ -56,7 +56,7 @@ impl Simulation {
         ));
         if totals.repeated > 0 {
             table.note(format!(
-                "{} lines repeat a key: their requests are summed, and the key is counted once",
+                "{} lines repeat a key, which counts as one key",
                 grouped(totals.repeated)
             ));
         }
