@@ -23,12 +23,14 @@ use super::{
 };
 
 pub(super) const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
+#[cfg(any(test, feature = "conformance"))]
 pub(super) const VERSIONS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("versions");
 pub(super) const AREAS: TableDefinition<u64, &[u8]> = TableDefinition::new("areas");
 pub(super) const META: TableDefinition<&str, u64> = TableDefinition::new("meta");
 
 pub(super) const FORMAT: u64 = 1;
 pub(super) const FORMAT_KEY: &str = "format";
+#[cfg(any(test, feature = "conformance"))]
 pub(super) const NEXT_AREA_KEY: &str = "next_area";
 /// Log2 of the slot count after the last split. Absent if the slots were never split.
 pub(super) const SLOT_BITS_KEY: &str = "slot_bits";
@@ -64,6 +66,7 @@ pub(super) fn parse_record<'a>(
 
 /// Encodes a catalog row. The fields and their lengths in bytes are: slot 4, role 1, session 8, attempt 4,
 /// complete 1, watermark 17, acknowledged 17, fork 17, bytes 8, keys 8, collection floor 17 and unswept 1.
+#[cfg(any(test, feature = "conformance"))]
 pub(super) fn area_row(area: &Area) -> Vec<u8> {
     let position = |at: Option<Position>| {
         let bytes = rows::position_bytes(at.unwrap_or_default());
