@@ -11,6 +11,8 @@ use crate::{InputError, error::file_error, keys::MAX_LINE_BYTES, progress::Progr
 /// The longest line that [`Lines::new`] accepts.
 pub(crate) const MAX_STREAM_LINE_BYTES: usize = 1 << 20;
 
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
 /// Numbered lines of a file or stream.
 ///
 /// Lines end in LF, CRLF or CR, and a byte-order mark selects the encoding. In raw mode only LF
@@ -151,8 +153,9 @@ impl<'a> Lines<'a> {
                 break;
             }
         }
-        if !self.raw && self.line.contains(&0) {
-            return Err(self.not_text("a NUL byte is not text".to_owned()));
+        // Files that were concatenated keep their marks.
+        while !self.raw && self.line.starts_with(BYTE_ORDER_MARK) {
+            self.line.drain(..BYTE_ORDER_MARK.len());
         }
         self.number += 1;
         Ok(Some((self.number, &self.line)))

@@ -17,7 +17,7 @@ const BUFFER_BYTES: usize = 1 << 16;
 /// Decodes UTF-8, or UTF-16 with a byte-order mark, to UTF-8 without the mark.
 ///
 /// Reading fails with [`ErrorKind::InvalidData`] when it reaches invalid bytes, because a replacement character
-/// would silently change a key.
+/// would silently change a key. So it does at a NUL, which no text has.
 pub fn decode_text(input: impl BufRead) -> impl BufRead {
     Decoding {
         input,
@@ -31,6 +31,7 @@ pub fn decode_text(input: impl BufRead) -> impl BufRead {
 enum Next {
     More,
     Invalid,
+    Nul,
     End,
 }
 
@@ -48,6 +49,12 @@ impl<R: BufRead> BufRead for Decoding<R> {
             match self.after_buffer {
                 Next::More => {}
                 Next::End => break,
+                Next::Nul => {
+                    return Err(io::Error::new(
+                        ErrorKind::InvalidData,
+                        "a NUL byte is not text",
+                    ));
+                }
                 Next::Invalid => {
                     let message = format!("invalid {}", self.decoder.encoding().name());
                     return Err(io::Error::new(ErrorKind::InvalidData, message));
@@ -59,8 +66,11 @@ impl<R: BufRead> BufRead for Decoding<R> {
                 self.decoder
                     .decode_to_utf8_without_replacement(bytes, &mut self.buffer, is_last);
             self.input.consume(read);
-            self.unread = 0..written;
+            let text = &self.buffer[..written];
+            let nul = text.iter().position(|byte| *byte == 0);
+            self.unread = 0..nul.unwrap_or(written);
             self.after_buffer = match result {
+                _ if nul.is_some() => Next::Nul,
                 DecoderResult::Malformed(..) => Next::Invalid,
                 DecoderResult::InputEmpty if is_last => Next::End,
                 DecoderResult::InputEmpty | DecoderResult::OutputFull => Next::More,
@@ -143,6 +153,7 @@ mod tests {
         for (bytes, cause) in [
             (&b"a = 1\r\xe9"[..], "line 2: invalid UTF-8"),
             (b"a\n\nb\xff\nc", "line 3: invalid UTF-8"),
+            (b"a\n=\0", "line 2: a NUL byte"),
             (b"\xef\xbb", "line 1: invalid UTF-8"),
             (b"\xff\xfea", "line 1: invalid UTF-16LE"),
             (b"\xff\xfe\n\0\x00\xdc", "line 2: invalid UTF-16LE"),

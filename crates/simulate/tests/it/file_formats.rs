@@ -123,6 +123,15 @@ fn crlf_split_across_reads_is_one_line_end() {
 }
 
 #[test]
+fn the_marks_of_concatenated_files_are_no_part_of_a_key() {
+    let text = "\u{feff}\u{feff}a\r\n\u{feff}\u{feff}b";
+    let mut lines = Lines::new(text.as_bytes(), "keys", false, &Silent).expect("text");
+    for expected in [Some((1, &b"a"[..])), Some((2, b"b")), None] {
+        assert_eq!(lines.next_key().expect("text"), expected);
+    }
+}
+
+#[test]
 fn each_line_of_a_request_log_is_one_request() {
     let requests = |bytes| ["x", "z", "x"].map(|key| (key.as_bytes().to_vec(), bytes, 1));
     for (log, bytes) in [
