@@ -68,7 +68,7 @@ pub async fn run(global: &Global, args: &ServeArgs) -> Result {
         };
         Failure::failed(
             reason,
-            "restart the process; it recovers from its data directory",
+            "unless the message advises otherwise, restart the process; it recovers from its data directory",
         )
     };
     daemon.wait(closing, server.local_addr(), failure).await?;
