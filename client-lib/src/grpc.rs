@@ -236,11 +236,7 @@ impl RingChannel {
         if let Some(refused) = refusal(answer.headers()) {
             return Err(refused);
         }
-        // A node's timer for the same deadline can fire first, and tonic reports that as a cancellation.
-        if Deadline::from(target.deadline).left() <= TIMER_SLACK
-            && Status::from_header_map(answer.headers())
-                .is_some_and(|status| status.code() == Code::Cancelled)
-        {
+        if is_node_timeout(answer.headers(), Deadline::from(target.deadline).left()) {
             return Err(CallError::Unknown("the attempt timed out".into()));
         }
         // A node with a newer epoch forwarded the request. Refresh, so that the next one goes directly.
@@ -251,6 +247,12 @@ impl RingChannel {
         }
         Ok(answer)
     }
+}
+
+/// A node's timer for the same deadline can fire first, and tonic reports that as a cancellation.
+fn is_node_timeout(answer: &http::HeaderMap, time_left: Duration) -> bool {
+    time_left <= TIMER_SLACK
+        && Status::from_header_map(answer).is_some_and(|status| status.code() == Code::Cancelled)
 }
 
 impl Service<http::Request<Body>> for RingChannel {
@@ -405,5 +407,16 @@ mod tests {
             slot: Slot(1),
         });
         assert_eq!(code(nobody.into()), Code::FailedPrecondition);
+    }
+
+    #[test]
+    fn only_a_cancellation_at_the_deadline_is_the_nodes_timeout() {
+        let is_timeout = |code, time_left| {
+            let answer = Status::new(code, "").into_http::<Body>();
+            is_node_timeout(answer.headers(), time_left)
+        };
+        assert!(is_timeout(Code::Cancelled, TIMER_SLACK));
+        assert!(!is_timeout(Code::Cancelled, 2 * TIMER_SLACK));
+        assert!(!is_timeout(Code::NotFound, Duration::ZERO));
     }
 }
