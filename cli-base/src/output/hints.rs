@@ -4,7 +4,7 @@ use annulus_proto::v1::MutationResponse;
 use annulus_ring::RingName;
 pub use annulus_util::hints::fill;
 
-/// Applies [`fill`] to each text in place.
+/// Applies [`fill()`] to each text in place.
 pub fn fill_all<'a>(texts: impl IntoIterator<Item = &'a mut String>, ring: &str) {
     for text in texts {
         *text = fill(text, ring);
