@@ -55,7 +55,12 @@ pub fn deb(binary: &Path, stage: &Path, out: &Path) -> Result<()> {
 
     // dpkg-shlibdeps insists on this file, but needs nothing from it.
     write(&stage.join("debian/control"), "")?;
+    // A compiler that is no Debian package can put its own libgcc_s first in the loader's path.
+    let multiarch: String = tool("dpkg-architecture")
+        .arg("-qDEB_HOST_MULTIARCH")
+        .read()?;
     let depends = tool("dpkg-shlibdeps")
+        .arg(&format!("-l/usr/lib/{}", multiarch.trim()))
         .arg("-O")
         .path(&root.join("usr/bin/annulus"))
         .dir(stage)
