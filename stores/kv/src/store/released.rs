@@ -13,7 +13,7 @@ use annulus_agent::{
     digest::{self, Sum},
     store::KeyHash,
 };
-use annulus_ring::{Position, Slot};
+use annulus_ring::Slot;
 use redb::{Database, DatabaseError, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::{
@@ -68,7 +68,7 @@ pub(super) fn parse_record<'a>(
 /// complete 1, watermark 17, acknowledged 17, fork 17, bytes 8, keys 8, collection floor 17 and unswept 1.
 #[cfg(any(test, feature = "conformance"))]
 pub(super) fn area_row(area: &Area) -> Vec<u8> {
-    let position = |at: Option<Position>| {
+    let position = |at: Option<annulus_ring::Position>| {
         let bytes = rows::position_bytes(at.unwrap_or_default());
         [&[u8::from(at.is_some())][..], &bytes].concat()
     };
