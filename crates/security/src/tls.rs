@@ -227,6 +227,7 @@ impl Tls {
 
     /// Subscribes to the revoked identities.
     #[must_use]
+    #[cfg(feature = "server")]
     pub(crate) fn watch_revoked(&self) -> watch::Receiver<BTreeSet<String>> {
         self.0.revoked.subscribe()
     }
