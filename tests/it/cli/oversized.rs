@@ -49,7 +49,8 @@ fn oversized_input_is_refused_under_a_memory_cap() {
         ("serve --config /dev/zero", "4 MiB"),
         ("simulate --config /dev/zero", "4 MiB"),
         ("apply -f -", "4 MiB"),
-        ("simulate --trace /dev/zero", "65536 bytes"),
+        ("simulate --trace /dev/zero", "a NUL byte"),
+        ("simulate --trace /dev/zero --raw-keys", "65536 bytes"),
         ("simulate --nodes 99999999999", "10,000"),
         ("simulate --key-count 99999999999", "1,000,000,000"),
         (
