@@ -217,7 +217,8 @@ async fn a_backlog_is_sent_before_the_fence_even_if_it_grows_meanwhile() {
     a.storage.disk().is_full = true;
     drop(release);
     fence.await.unwrap().unwrap_err();
-    assert_eq!(b.storage.disk().contents.rows.len(), rows.len());
+    let stored = b.storage.disk().contents.rows.len();
+    assert_eq!(stored, rows.len());
 }
 
 #[tokio::test]
