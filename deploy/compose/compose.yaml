@@ -3,7 +3,7 @@
 name: annulus
 
 x-server: &server
-  image: annulus:0.7.0
+  image: annulus:0.8.0
   # The image is built locally. A registry's image of the same name is not this project's.
   pull_policy: never
   restart: unless-stopped

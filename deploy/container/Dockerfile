@@ -1,4 +1,4 @@
-# From the repository root: docker build -f deploy/container/Dockerfile -t annulus:0.7.0 .
+# From the repository root: docker build -f deploy/container/Dockerfile -t annulus:0.8.0 .
 # To use a binary that you already have, add --build-context build=DIRECTORY, where DIRECTORY holds `annulus`.
 
 FROM docker.io/library/rust:1.100.1-slim-bookworm AS build

@@ -18,13 +18,13 @@ impl FeatureLevel {
     /// The lowest level at which a cluster runs. A leader raises a lower one before it does anything else.
     pub const FLOOR: Self = Self(7);
     /// The highest level that this build supports.
-    pub const NEWEST: Self = Self(8);
+    pub const NEWEST: Self = Self(9);
 
     /// The first release that supports this level.
     #[must_use]
     pub fn first_release(self) -> &'static str {
         const RELEASES: [&str; FeatureLevel::NEWEST.0 as usize] = [
-            "0.1.0", "0.1.1", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0",
+            "0.1.0", "0.1.1", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0",
         ];
         let known = RELEASES.get(self.0.saturating_sub(1) as usize);
         known.unwrap_or(&"unknown")

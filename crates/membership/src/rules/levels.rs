@@ -216,7 +216,7 @@ const LEVEL_7: Rules = Rules {
     passes_over_heirs: true,
     ..LEVEL_6
 };
-/// Not released yet.
+/// Released in 0.7.0. Do not edit.
 const LEVEL_8: Rules = Rules {
     records_activations: true,
     publishes_received: true,
@@ -224,9 +224,11 @@ const LEVEL_8: Rules = Rules {
     refills_without_warm_up: true,
     ..LEVEL_7
 };
+/// Not released yet.
+const LEVEL_9: Rules = LEVEL_8;
 
 const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [
-    LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7, LEVEL_8,
+    LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7, LEVEL_8, LEVEL_9,
 ];
 
 const _: () = assert!(
