@@ -405,6 +405,13 @@ impl EpochGuard {
         self.check_trust(&self.inner.view.load(), slot).is_ok()
     }
 
+    /// Whether the ring may hold records that an owner of 0.7.0 or earlier served at an earlier term's position.
+    /// That ends once every node has compared its replicas at feature level 9, which [`Self::changes`] signals.
+    #[must_use]
+    pub fn may_hold_revived_records(&self) -> bool {
+        !self.inner.trust.load().is_ring_compared
+    }
+
     /// Fails if the node has restarted without a leader, and has not resumed the slot.
     fn check_resumed(&self, view: &NodeView, slot: Slot) -> Result<(), Refusal> {
         if self.inner.trust.load().takes_part(view, slot) {

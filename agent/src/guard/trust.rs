@@ -34,6 +34,8 @@ pub(crate) struct Trust {
     pub repairs_cache: bool,
     /// On such a ring, the last term for which this process has inherited each slot's earlier writes.
     pub inherited: BTreeMap<Slot, Epoch>,
+    /// See [`super::EpochGuard::may_hold_revived_records`].
+    pub is_ring_compared: bool,
 }
 
 /// The slots in which a restarted node takes part without a leader.
