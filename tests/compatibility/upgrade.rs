@@ -101,42 +101,6 @@ async fn cluster_init_rejects_a_lower_feature_level_for_an_existing_cluster() {
         .refused(&["FeatureLevelDiffers"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long(compatibility): needs a build of a release"]
-async fn below_the_floor_a_server_exits_beside_old_ones_and_starts_once_they_have_stopped() {
-    let old = &release().join("target/release/annulus");
-    let mut cluster = Cluster::set_up(old.to_str().unwrap(), 3, Setup::default());
-    cluster.start_servers();
-    let servers = (1..).zip(&cluster.endpoints);
-    let servers: Vec<_> = servers.map(|(id, at)| format!("{id}={at}")).collect();
-    let mut init = vec!["cluster", "init", "--feature-level=6"];
-    init.extend(servers.iter().map(String::as_str));
-    until(STARTUP_TIMEOUT, "a cluster", || async {
-        let ran = cluster.annulus(&init).await;
-        (ran.code == 0).then_some(()).ok_or(ran.stderr)
-    })
-    .await;
-    cluster.create_ring(RingPlan::small(RING)).await;
-
-    let upgraded = process(&mut cluster, "s2");
-    restart(upgraded, Path::new(BINARY)).await;
-    assert!(!upgraded.ends(STARTUP_TIMEOUT).await.success());
-    assert!(
-        upgraded.tail().contains("finalize the upgrade on 0.6.0"),
-        "{}",
-        upgraded.tail()
-    );
-
-    for name in ["s1", "s3"] {
-        assert!(process(&mut cluster, name).stop().await.success());
-    }
-    for name in ["s1", "s2", "s3"] {
-        restart(process(&mut cluster, name), Path::new(BINARY)).await;
-    }
-    cluster.show(RING).await;
-    assert_eq!(new_cli(&cluster, STATUS).await.json()["feature_level"], 7);
-}
-
 /// Waits until an agent has stored the newest feature level in its directory.
 async fn wait_until_marked(data_dir: &Path) {
     let format_field = format!("\"format\":{}", FeatureLevel::NEWEST);

@@ -1,4 +1,4 @@
-"""The clients of this version and of 0.3.0 follow an external ring.
+"""The clients of this version and of the previous release follow an external ring.
 
 `annulus watch` stands for the Rust client. ANNULUS_RELEASE_BIN adds that of an old build.
 """

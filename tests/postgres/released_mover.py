@@ -1,4 +1,4 @@
-"""The guard of 0.6.0 is upgraded under traffic, while a mover of 0.6.0 is in the middle of a move.
+"""The guard of 0.7.0 is upgraded under traffic, while a mover of 0.7.0 is in the middle of a move.
 
 `.ci/check postgres_upgrade` builds that release as ANNULUS_RELEASE_BIN, and runs this file.
 """

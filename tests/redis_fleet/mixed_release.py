@@ -1,4 +1,4 @@
-"""Gateways, agents and ACLs of 0.6.0 share a ring of two replicas with the current ones.
+"""Gateways, agents and ACLs of 0.7.0 share a ring of two replicas with the current ones.
 
 `.ci/check redis_upgrade` builds that release in ANNULUS_RELEASE, and runs this file.
 """
@@ -24,7 +24,7 @@ from workload import repeating
 OLD = str(Path(os.environ["ANNULUS_RELEASE"]).resolve() / "target/release/annulus")
 NEW = BINARY
 
-# As in the guides of 0.6.0. Do not add to these.
+# As in the guides of 0.7.0. Do not add to these.
 COMMON = (
     "+eval +evalsha +script|load +info +unlink +hget +hmget +hset +hdel +hexists"
     " +scan +hgetall +dump +restore +pttl +pexpiretime +memory|usage &annulus:load"
