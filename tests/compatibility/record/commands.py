@@ -71,11 +71,12 @@ def _content(snapshot: bytes) -> Any:
 
 def _check_outcomes(log: list[Decision], snapshot: bytes) -> None:
     """Checks that the binary answered each request ID as the model did."""
+    # An ID keeps its first answer, even if another request reuses it.
     expected = {
         decision.entry["request_id"]: decision.outcome
-        for decision in log
+        for decision in reversed(log)
         if decision.entry["request_id"]
     }
     answers = _content(snapshot)["state"]["answers"]
-    if {request_id: outcome for _, request_id, outcome in answers} != expected:
+    if {request_id: outcome for _, request_id, outcome, *_ in answers} != expected:
         raise RuntimeError("the binary and the model disagree; check their versions")

@@ -85,6 +85,9 @@ LIFECYCLE = {
         "a_returning_node_may_cancel_an_automatic_removal_but_not_an_operators",
         "an_evacuation_moves_all_slots_of_stopping_members_and_no_others",
     ],
+    "failover": [
+        "a_failover_is_rejected_until_the_successor_has_the_tails_of_enough_replicas",
+    ],
     "foreign_keys": [
         "a_queued_join_or_replacement_is_refused_unless_the_deletion_was_accepted",
     ],
@@ -93,6 +96,7 @@ LIFECYCLE = {
         "a_dead_member_can_be_removed_during_a_refill",
         "a_refill_that_runs_out_of_time_or_skips_entries_is_reported_until_one_succeeds",
         "a_rollback_to_an_emptied_replica_refills_it",
+        "an_emptied_owner_is_replaced_and_refilled_without_a_warm_up",
         "a_server_that_keeps_restarting_does_not_block_a_change",
         "slots_whose_replicas_are_all_empty_open_cold_and_are_reported_for_an_hour",
     ],
@@ -153,8 +157,8 @@ LIFECYCLE_CANDIDATES = ["cache_balance", "cache_drops", "foreign_keys", "refill"
 LIFECYCLE_CANDIDATES += ["store_maps", "warm_up"]
 # Each run of this test plays six episodes of an external ring.
 EXTERNAL_EPISODES = "external::episode::invariants_hold_in_the_first_episodes"
-# Some tests of caches name level 5, whose rules for caches the later levels keep.
-SIMILAR_LEVELS = [{"RaiseLevel": {"level": level}} for level in (5, 6, 7)]
+# Some tests name level 7, whose commands the next level accepts too.
+SIMILAR_LEVELS = [{"RaiseLevel": {"level": level}} for level in (7, 8)]
 
 
 def select(model: Model) -> list[dict[str, Any]]:

@@ -8,7 +8,7 @@ from typing import Any
 from .model import Decision
 
 # Fields whose string values are enum variants.
-ENUM_FIELDS = {"from_step", "availability", "kind", "task", "by"}
+ENUM_FIELDS = {"from_step", "availability", "kind", "task", "by", "cause"}
 # For a variant that contains a command: that command's enum, and its field if any.
 NESTED = {
     "Command::Ring": ("RingCommand", "command"),

@@ -13,6 +13,8 @@ from .release import SERVER_PORT, address
 
 # The ID that the membership model puts in its `Init` command.
 CLUSTER_ID = 7
+# The release's highest feature level.
+LEVEL = 8
 
 
 def compile_schema(source: Path, directory: Path) -> Any:
@@ -45,7 +47,12 @@ def replicate(schema: Any, entries: list[str], commit: int) -> None:
 
 
 def _call(method: str, request: Any) -> bytes:
-    metadata = (("annulus-to", "1"), ("annulus-cluster", f"{CLUSTER_ID:032x}"))
+    metadata = (
+        ("annulus-to-server", "1"),
+        ("annulus-cluster", f"{CLUSTER_ID:032x}"),
+        ("annulus-level", str(LEVEL)),
+        ("annulus-max-level", str(LEVEL)),
+    )
     with grpc.insecure_channel(address(SERVER_PORT)) as channel:
         call = channel.unary_unary(f"/annulus.v1.Raft/{method}")
         return bytes(call(request.SerializeToString(), metadata=metadata, timeout=60))

@@ -5,14 +5,17 @@ import struct
 from typing import Any
 
 from .model import Model
-from .raft import CLUSTER_ID
+from .raft import CLUSTER_ID, LEVEL
 
 Json = dict[str, Any]
 
 START_MS = 1_700_000_000_000
 HASHES = ["siphash-2-4", "murmur3-x64-128", "md5-64", "fnv1a-mix-64", "crc32-mix"]
 NODE = {"node": "n1", "incarnation": 1}
-START: list[Json] = [{"Init": {"cluster_id": CLUSTER_ID}}, {"RaiseLevel": {"level": 7}}]
+START: list[Json] = [
+    {"Init": {"cluster_id": CLUSTER_ID}},
+    {"RaiseLevel": {"level": LEVEL}},
+]
 
 
 def surround(model: Model, episodes: list[Json]) -> list[Json]:
@@ -30,6 +33,8 @@ def surround(model: Model, episodes: list[Json]) -> list[Json]:
         {"RaiseLevel": {"level": 5}},
         _command("too-early", "External", SetMoveLimit={"moves": 8}),
         {"RaiseLevel": {"level": 6}},
+        {"RaiseLevel": {"level": 7}},
+        _refill_without_warm_up("too-early"),
         START[1],
     ]
     before += _cache_ring("cache-timed", {"time": {"time_ms": 60_000}})
@@ -39,6 +44,7 @@ def surround(model: Model, episodes: list[Json]) -> list[Json]:
         _command("maintenance", "Maintain", node="n1", for_ms=86_400_000, accept=True)
     )
     before += _external_maintenance("external-maintenance")
+    before += _cache_maintenance("cache-maintenance") + _single_handover("handover")
     hit_ratio = {"hit_ratio": {"hit_ratio_permille": 900, "limit_ms": 60_000}}
     after = _cache_ring("cache-hit-ratio", hit_ratio) + _too_many_pins("pins")
     before += _administration() + _ring_settings("settings")
@@ -47,6 +53,7 @@ def surround(model: Model, episodes: list[Json]) -> list[Json]:
     after += _ring_settings("deleted") + [_command("deleted", "Delete", force=True)]
     after += _large_batch("large-batch") + _rare_rejections()
     entries = _requests("a", before) + episodes + _requests("b", after)
+    entries += _digested_requests()
     adoption = [
         {"Ring": {"ring": ring, "command": command}}
         for ring in ("recovered", "recovered-cache")
@@ -80,6 +87,25 @@ def _administration() -> list[Any]:
         *[{"RestoreIdentity": {"identity": "admin:bob"}}] * 2,
         {"RetireServer": {"id": 9}},
         "Checkpoint",
+    ]
+
+
+def _digested_requests() -> list[Json]:
+    """A request, its retry, another request with the same ID, and an audit record."""
+
+    def request(number: int, digest: int, name: str, **fields: Any) -> Json:
+        request_id = f"f{number:031x}"
+        action = {"actor": "admin:ada", "name": "create_ring", "request_id": request_id}
+        action["request_digest"] = f"{digest:032x}"
+        return {
+            "request_id": request_id,
+            "command": {name: fields | {"action": action}},
+        }
+
+    return [
+        *[request(1, 1, "Audited", command=_create("digested"))] * 2,
+        request(1, 2, "Audited", command=_create("digested-again")),
+        request(2, 3, "Record", verdict="Started"),
     ]
 
 
@@ -119,6 +145,49 @@ def _external_maintenance(ring: str) -> list[Json]:
         _command(ring, "Found", founders=founders, accept=True, target=_base64(rows)),
         _command(ring, "Maintain", node="n1", for_ms=86_400_000, accept=False),
     ]
+
+
+def _two_replicas(ring: str, w: int, **settings: Any) -> list[Json]:
+    """Creates a ring in which `n1` owns both slots and `n2` follows, at epoch 2."""
+    nodes = ["n1", "n2"]
+    rows = b"".join(struct.pack("<IB2H", slot, 2, 0, 1) for slot in range(2))
+    founders = [NODE | {"node": node} for node in nodes]
+    registrations = (
+        {"node": node, "birth": node[1:], "endpoint": f"{node}:1", "zone": node}
+        for node in nodes
+    )
+    return [
+        _create(ring, replication={"rf": 2, "w": w, "r": 1}, **settings),
+        *(_command(ring, "Register", weight=100, **fields) for fields in registrations),
+        _command(ring, "Found", founders=founders, accept=True, target=_base64(rows)),
+    ]
+
+
+def _single_handover(ring: str) -> list[Json]:
+    """The leader proposes only `HandOvers`, but the single form is still accepted."""
+    positions = [{"reign": 2, "seq": 0}]
+    begin = {"owner": "n1", "successor": "n2", "slots": [0]}
+    commit: Json = {"wave": 1, "sealed": positions, "confirmed": positions}
+    commit |= {"owner_incarnation": 1, "successor_incarnation": 1}
+    return [
+        *_two_replicas(ring, w=2),
+        _command(ring, "HandOver", Begin=begin),
+        _command(ring, "HandOver", Commit=commit),
+    ]
+
+
+def _cache_maintenance(ring: str) -> list[Json]:
+    """From feature level 8, this maintenance records that no loss of keys is accepted."""
+    return [
+        *_two_replicas(ring, w=1, kind="cache"),
+        _refill_without_warm_up(ring),
+        _command(ring, "SetKeepOnRestart", keeps=True, **NODE),
+        _command(ring, "Maintain", node="n1", for_ms=86_400_000, accept=False),
+    ]
+
+
+def _refill_without_warm_up(ring: str) -> Json:
+    return {"Ring": {"ring": ring, "command": {"Refill": "EnableWithoutWarmUp"}}}
 
 
 def _rare_rejections() -> list[Json]:
