@@ -12,6 +12,7 @@ from . import (
     commands,
     exclusive,
     fjall,
+    kv,
     maintenance,
     outage,
     postgres_move,
@@ -27,7 +28,7 @@ from . import (
 
 NAMES = ["commands", "cluster", "tokens", "repartition", "redis", "sidecar", "clients"]
 NAMES += ["fjall", "rebuild", "balancer", "exclusive", "outage", "redis-move"]
-NAMES += ["sqlite-move", "postgres-move", "maintenance", "shard-move"]
+NAMES += ["sqlite-move", "postgres-move", "maintenance", "shard-move", "kv"]
 
 
 def _absolute(text: str) -> Path:
@@ -74,6 +75,7 @@ def main() -> None:
             ),
             "maintenance": lambda: maintenance.record(binary, source, work, output),
             "shard-move": lambda: shard_move.record(binary, work, output),
+            "kv": lambda: kv.record(binary, source, work, output),
         }
         for name in args.only or NAMES:
             print(f"recording {name}", flush=True)

@@ -14,6 +14,7 @@ from typing import Any, Self
 # test harness allocates, so a restarted fixture cannot reach another test's process.
 SERVER_PORT = 11400
 NODE_PORT = 11410
+PROXY_PORT = 11415
 REDIS_PORT = 11420
 SERVICE_PORT = 11425
 RELAY_PORT = 11430
