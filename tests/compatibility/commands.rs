@@ -14,7 +14,12 @@ use serde_json::json;
 use crate::fixture::{self, object};
 
 /// The levels whose `commands.json` lists the variants of every nested enum.
-const RELEASED: [FeatureLevel; 3] = [FeatureLevel(5), FeatureLevel(6), FeatureLevel(7)];
+const RELEASED: [FeatureLevel; 4] = [
+    FeatureLevel(5),
+    FeatureLevel(6),
+    FeatureLevel(7),
+    FeatureLevel(8),
+];
 
 /// Each variant that 0.4.0 lacks, as `Enum::Variant`, with the JSON of a [`Command`] that uses it.
 const LATER_COMMANDS: &[(&str, &str)] = &[

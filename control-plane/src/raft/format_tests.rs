@@ -16,7 +16,7 @@ use super::types::{LogEntry, Vote, log_id};
 use super::{StartError, log_snapshot, machine};
 
 /// The feature levels that have a recorded log.
-const RELEASED: [FeatureLevel; 7] = [
+const RELEASED: [FeatureLevel; 8] = [
     FeatureLevel(1),
     FeatureLevel(2),
     FeatureLevel(3),
@@ -24,6 +24,7 @@ const RELEASED: [FeatureLevel; 7] = [
     FeatureLevel(5),
     FeatureLevel(6),
     FeatureLevel(7),
+    FeatureLevel(8),
 ];
 
 fn recorded(level: FeatureLevel, name: &str) -> String {
@@ -74,18 +75,18 @@ fn assert_replays(level: FeatureLevel) {
 /// Servers of different versions compare these hashes during an upgrade.
 #[test]
 fn the_state_hash_of_the_previous_release_is_unchanged() {
-    let text = recorded(FeatureLevel(7), "commands.snapshot.gz");
+    let text = recorded(FeatureLevel(8), "commands.snapshot.gz");
     let state = log_snapshot::decode(text.as_bytes()).unwrap().state;
     assert_eq!(
         hex::encode(state.hash(HashCache::Reuse)),
-        "0fafe42c221947416c7ecd5bdb6833197f4531364fa6fab7f6739d6847a26161"
+        "96ebdcadcd357f4196bb433f086a3261144b89c242cfe55c71fd3439c3874498"
     );
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_cached_state_hash_follows_a_log_with_every_kind_of_command() {
-    let log = recorded(FeatureLevel(7), "commands.jsonl.gz");
+    let log = recorded(FeatureLevel(8), "commands.jsonl.gz");
     let mut replayed = Inner::default();
     for (number, line) in log.lines().enumerate() {
         machine::apply(&mut replayed, decode(line).unwrap().entry());
@@ -115,8 +116,20 @@ fn a_released_log_snapshot_is_rewritten_byte_for_byte() {
 #[test]
 #[ignore = "slow"]
 fn entry_with_an_unknown_field_is_rejected_as_a_newer_format() {
-    let logs = RELEASED.map(|level| recorded(level, "commands.jsonl.gz"));
-    for line in logs.iter().flat_map(|log| log.lines()) {
+    assert_unknown_fields_are_rejected(FeatureLevel(8));
+}
+
+#[test]
+#[ignore = "long(cluster)"]
+fn older_entry_with_an_unknown_field_is_rejected_as_a_newer_format() {
+    let (_, older) = RELEASED.split_last().unwrap();
+    for &level in older {
+        assert_unknown_fields_are_rejected(level);
+    }
+}
+
+fn assert_unknown_fields_are_rejected(level: FeatureLevel) {
+    for line in recorded(level, "commands.jsonl.gz").lines() {
         for (at, _) in line.match_indices("{\"") {
             let json = format!("{}\"added\":1,{}", &line[..=at], &line[at + 1..]);
             assert!(matches!(decode(&json), Err(CodecError::Newer(_))), "{json}");

@@ -65,8 +65,9 @@ fn flipping_a_released_rule_changes_the_replay_of_a_recorded_log() {
         5: records_removals keeps_balance_measure recovery_reason;
         6: orders_elections recovery_reason;
         7: keeps_finished_slots spreads_each_move interrupts_copies unblocks_maintenance passes_over_heirs;
+        8: records_activations publishes_received aborts_for_drops;
     };
-    let logs = logs!(1 2 3 4 5 6 7);
+    let logs = logs!(1 2 3 4 5 6 7 8);
     let hashes: Vec<[u8; 32]> = logs.iter().map(|log| replay(log, None)).collect();
     let differs = |level: usize, copy: Copy, other: usize| {
         replay(&logs[level - 1], Some((copy, RULES[other - 1]))) != hashes[level - 1]
