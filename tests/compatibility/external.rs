@@ -33,6 +33,18 @@ async fn a_server_killed_during_an_external_join_keeps_every_move_at_its_task() 
     for name in [
         "format-5/sqlite-move",
         "format-5/postgres-move",
+        "format-8/sqlite-move",
+        "format-8/postgres-move",
+        "format-8/shard-move",
+    ] {
+        assert_unchanged(&Fixture::start(name).await, name).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "long(compatibility)"]
+async fn servers_of_levels_6_and_7_keep_every_move_at_its_task() {
+    for name in [
         "format-6/sqlite-move",
         "format-6/postgres-move",
         "format-7/sqlite-move",
@@ -63,7 +75,17 @@ async fn a_server_killed_during_a_maintenance_keeps_it_and_its_handover() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn shard_nodes_killed_during_a_join_finish_it_with_every_count() {
-    let mut fixture = Fixture::start("format-7/shard-move").await;
+    finish_shard_join("format-8/shard-move").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long(compatibility)"]
+async fn shard_nodes_of_level_7_finish_their_join_with_every_count() {
+    finish_shard_join("format-7/shard-move").await;
+}
+
+async fn finish_shard_join(name: &str) {
+    let mut fixture = Fixture::start(name).await;
     let (server, ring) = (fixture.endpoints[0].clone(), fixture.ring().to_owned());
     let (dir, expected) = (fixture.dir.path().to_owned(), fixture.expected.clone());
     let node = Path::new(env!("CARGO_BIN_EXE_counter_under_test"));

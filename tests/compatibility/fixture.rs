@@ -2,6 +2,7 @@
 
 use std::{
     fs::{self, File},
+    io,
     path::{Path, PathBuf},
 };
 
@@ -228,6 +229,21 @@ impl Fixture {
             });
             assert_eq!(&found, recorded, "key {key_hex}");
         }
+    }
+
+    /// Unpacks `NAME.export.gz`, checks that `kv verify` reports what the release did, and returns the file's path.
+    pub async fn verified_export(&self, name: &str) -> String {
+        let file = self.dir.path().join("export.kv").display().to_string();
+        let packed = File::open(path(&format!("{name}.export.gz"))).unwrap();
+        let mut unpacked = File::create(&file).unwrap();
+        io::copy(&mut GzDecoder::new(packed), &mut unpacked).unwrap();
+        let contents = self.query(&["kv", "verify", &file]).await;
+        for (field, recorded) in object(&self.expected["export"]) {
+            if field != "file" {
+                assert_eq!(&contents[field], recorded, "{field}");
+            }
+        }
+        file
     }
 
     /// Checks every recorded epoch's checksum. The server may have published later epochs.

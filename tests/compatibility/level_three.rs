@@ -1,6 +1,6 @@
 //! The current code opens recorded directories and an export file that use the features of feature level 3.
 
-use std::{collections::BTreeMap, fs::File, io};
+use std::collections::BTreeMap;
 
 use annulus_kv::KvClient;
 use annulus_ring::Endpoint;
@@ -10,10 +10,9 @@ use annulus_tests::{
     process::HOOK_SECRET,
     wait::{until, until_true},
 };
-use flate2::read::GzDecoder;
 use tokio::net::TcpListener;
 
-use crate::fixture::{self, Fixture, object, text};
+use crate::fixture::{Fixture, object, text};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
@@ -26,18 +25,10 @@ async fn fjall_directories_keep_every_key_of_their_tables_and_journals() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long(compatibility)"]
 async fn a_recorded_export_file_verifies_and_restores_every_value() {
     let mut fixture = Fixture::start("format-3/fjall").await;
-    let file = fixture.dir.path().join("export.kv").display().to_string();
-    let packed = File::open(fixture::path("format-3/fjall.export.gz")).unwrap();
-    let mut unpacked = File::create(&file).unwrap();
-    io::copy(&mut GzDecoder::new(packed), &mut unpacked).unwrap();
-    let contents = fixture.query(&["kv", "verify", &file]).await;
-    for (field, recorded) in object(&fixture.expected["export"]) {
-        if field != "file" {
-            assert_eq!(&contents[field], recorded, "{field}");
-        }
-    }
+    let file = fixture.verified_export("format-3/fjall").await;
 
     fixture.start_kv_nodes();
     fixture.wait_for_nodes().await;

@@ -5,6 +5,7 @@
 mod commands;
 mod external;
 mod fixture;
+mod level_eight;
 mod level_four;
 mod level_three;
 mod level_two;

@@ -34,6 +34,10 @@ class ReleasedMoveTest(RingCase):
     def test_a_join_of_level_7_continues_after_the_upgrade_is_finalized(self) -> None:
         self.finish_join("format-7/sqlite-move", finalizes=True)
 
+    @pytest.mark.long
+    def test_a_join_of_level_8_continues_after_the_upgrade_is_finalized(self) -> None:
+        self.finish_join("format-8/sqlite-move", finalizes=True)
+
     def finish_join(self, fixture: str, finalizes: bool = False) -> None:
         expected = released_ring.unpack(self, fixture)
         released_ring.move_databases(self, expected)

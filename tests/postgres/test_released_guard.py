@@ -31,6 +31,11 @@ class ReleasedGuardTest(PostgresCase):
         self.load("format-7", OLDEST, NEWEST)
         self.finish_join()
 
+    @pytest.mark.long
+    def test_a_join_of_level_8_finishes_under_the_guard_of_version_3(self) -> None:
+        self.load("format-8", OLDEST, NEWEST)
+        self.finish_join()
+
     def test_the_join_finishes_after_the_current_guard_is_installed(self) -> None:
         self.load("format-5", NEWEST, OLDEST)
         source, _ = self.shards.values()
