@@ -144,6 +144,9 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
         "KeysUnknown" => "start the node and its store; to add it unchecked, retry with --accept",
         "NotEnoughMemory" => "to drop or evict those keys, retry with --accept",
         "KeysAtRisk" => "see `annulus node ok-to-restart RING`; to give up those keys, retry with --accept",
+        "ComparisonPending" => {
+            "wait until `annulus cluster upgrade status` no longer lists them; to risk those values, retry with --accept"
+        }
         "EmptiesCache" => {
             "to keep a Redis cache's entries, import them into a new ring, as `annulus redis import --help` \
              describes; to delete them, retry with --accept"

@@ -2078,9 +2078,12 @@ type OkToRestartResponse struct {
 	// Requested cache nodes that may have keys which another replica lacks.
 	KeysAtRisk []*OkToRestartResponse_KeysAtRisk `protobuf:"bytes,8,rep,name=keys_at_risk,json=keysAtRisk,proto3" json:"keys_at_risk,omitempty"`
 	// Members of an external ring that cannot be stopped before a mover has finished its task for these slots.
-	Moving        []*OkToRestartResponse_HandingOver `protobuf:"bytes,9,rep,name=moving,proto3" json:"moving,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Moving []*OkToRestartResponse_HandingOver `protobuf:"bytes,9,rep,name=moving,proto3" json:"moving,omitempty"`
+	// Nodes that cannot be stopped before the members in `comparisons` have compared their replicas.
+	AwaitingComparison []string             `protobuf:"bytes,10,rep,name=awaiting_comparison,json=awaitingComparison,proto3" json:"awaiting_comparison,omitempty"`
+	Comparisons        []*PendingComparison `protobuf:"bytes,11,rep,name=comparisons,proto3" json:"comparisons,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *OkToRestartResponse) Reset() {
@@ -2172,6 +2175,20 @@ func (x *OkToRestartResponse) GetKeysAtRisk() []*OkToRestartResponse_KeysAtRisk 
 func (x *OkToRestartResponse) GetMoving() []*OkToRestartResponse_HandingOver {
 	if x != nil {
 		return x.Moving
+	}
+	return nil
+}
+
+func (x *OkToRestartResponse) GetAwaitingComparison() []string {
+	if x != nil {
+		return x.AwaitingComparison
+	}
+	return nil
+}
+
+func (x *OkToRestartResponse) GetComparisons() []*PendingComparison {
+	if x != nil {
+		return x.Comparisons
 	}
 	return nil
 }
@@ -5972,7 +5989,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\a_for_ms\">\n" +
 	"\x12OkToRestartRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12\x14\n" +
-	"\x05nodes\x18\x02 \x03(\tR\x05nodes\"\xa8\x06\n" +
+	"\x05nodes\x18\x02 \x03(\tR\x05nodes\"\x9a\a\n" +
 	"\x13OkToRestartResponse\x123\n" +
 	"\tfreshness\x18\x01 \x01(\v2\x15.annulus.v1.FreshnessR\tfreshness\x12\x1a\n" +
 	"\btogether\x18\x02 \x01(\bR\btogether\x12?\n" +
@@ -5984,7 +6001,10 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\tdisk_full\x18\a \x03(\tR\bdiskFull\x12L\n" +
 	"\fkeys_at_risk\x18\b \x03(\v2*.annulus.v1.OkToRestartResponse.KeysAtRiskR\n" +
 	"keysAtRisk\x12C\n" +
-	"\x06moving\x18\t \x03(\v2+.annulus.v1.OkToRestartResponse.HandingOverR\x06moving\x1a\x1d\n" +
+	"\x06moving\x18\t \x03(\v2+.annulus.v1.OkToRestartResponse.HandingOverR\x06moving\x12/\n" +
+	"\x13awaiting_comparison\x18\n" +
+	" \x03(\tR\x12awaitingComparison\x12?\n" +
+	"\vcomparisons\x18\v \x03(\v2\x1d.annulus.v1.PendingComparisonR\vcomparisons\x1a\x1d\n" +
 	"\x05Batch\x12\x14\n" +
 	"\x05nodes\x18\x01 \x03(\tR\x05nodes\x1aU\n" +
 	"\aBlocked\x12\x12\n" +
@@ -6542,70 +6562,71 @@ var file_annulus_v1_admin_proto_goTypes = []any{
 	(*SlotMap)(nil),                         // 69: annulus.v1.SlotMap
 	(*Burial)(nil),                          // 70: annulus.v1.Burial
 	(*SlotSpan)(nil),                        // 71: annulus.v1.SlotSpan
-	(*ChangeStatus)(nil),                    // 72: annulus.v1.ChangeStatus
-	(*TransitionStatus)(nil),                // 73: annulus.v1.TransitionStatus
-	(*EpochCount)(nil),                      // 74: annulus.v1.EpochCount
-	(*Skew)(nil),                            // 75: annulus.v1.Skew
-	(*RepartitionStatus)(nil),               // 76: annulus.v1.RepartitionStatus
-	(*BalanceStatus)(nil),                   // 77: annulus.v1.BalanceStatus
-	(*ExternalStatus)(nil),                  // 78: annulus.v1.ExternalStatus
-	(*EpochRef)(nil),                        // 79: annulus.v1.EpochRef
-	(MemberState)(0),                        // 80: annulus.v1.MemberState
-	(Availability)(0),                       // 81: annulus.v1.Availability
-	(*TlsStatus)(nil),                       // 82: annulus.v1.TlsStatus
-	(*SnapshotBytes)(nil),                   // 83: annulus.v1.SnapshotBytes
-	(*Delta)(nil),                           // 84: annulus.v1.Delta
-	(*MemberSection)(nil),                   // 85: annulus.v1.MemberSection
-	(*Load)(nil),                            // 86: annulus.v1.Load
-	(*UpgradeStatusRequest)(nil),            // 87: annulus.v1.UpgradeStatusRequest
-	(*FinalizeUpgradeRequest)(nil),          // 88: annulus.v1.FinalizeUpgradeRequest
-	(*VerifyStateRequest)(nil),              // 89: annulus.v1.VerifyStateRequest
-	(*AddServerRequest)(nil),                // 90: annulus.v1.AddServerRequest
-	(*RemoveServerRequest)(nil),             // 91: annulus.v1.RemoveServerRequest
-	(*ReplaceServerRequest)(nil),            // 92: annulus.v1.ReplaceServerRequest
-	(*SetServerAddressRequest)(nil),         // 93: annulus.v1.SetServerAddressRequest
-	(*TransferLeadershipRequest)(nil),       // 94: annulus.v1.TransferLeadershipRequest
-	(*SaveBackupRequest)(nil),               // 95: annulus.v1.SaveBackupRequest
-	(*IdentityRequest)(nil),                 // 96: annulus.v1.IdentityRequest
-	(*ListRevokedRequest)(nil),              // 97: annulus.v1.ListRevokedRequest
-	(*ListAuditRequest)(nil),                // 98: annulus.v1.ListAuditRequest
-	(*PlanRepartitionRequest)(nil),          // 99: annulus.v1.PlanRepartitionRequest
-	(*AbortRepartitionRequest)(nil),         // 100: annulus.v1.AbortRepartitionRequest
-	(*NodeTaskRequest)(nil),                 // 101: annulus.v1.NodeTaskRequest
-	(*SetBalanceRequest)(nil),               // 102: annulus.v1.SetBalanceRequest
-	(*DeleteRingRequest)(nil),               // 103: annulus.v1.DeleteRingRequest
-	(*ForgetNodeRequest)(nil),               // 104: annulus.v1.ForgetNodeRequest
-	(*SetRetentionRequest)(nil),             // 105: annulus.v1.SetRetentionRequest
-	(*MakePlanRequest)(nil),                 // 106: annulus.v1.MakePlanRequest
-	(*ListPlansRequest)(nil),                // 107: annulus.v1.ListPlansRequest
-	(*GetPlanRequest)(nil),                  // 108: annulus.v1.GetPlanRequest
-	(*PlanRequest)(nil),                     // 109: annulus.v1.PlanRequest
-	(*ExplainRangeRequest)(nil),             // 110: annulus.v1.ExplainRangeRequest
-	(*ExplainChangeRequest)(nil),            // 111: annulus.v1.ExplainChangeRequest
-	(*WhyKeptRequest)(nil),                  // 112: annulus.v1.WhyKeptRequest
-	(*GetRecoveryRequest)(nil),              // 113: annulus.v1.GetRecoveryRequest
-	(*AdoptRingRequest)(nil),                // 114: annulus.v1.AdoptRingRequest
-	(*DeclareNodeRequest)(nil),              // 115: annulus.v1.DeclareNodeRequest
-	(*SetAvailabilityRequest)(nil),          // 116: annulus.v1.SetAvailabilityRequest
-	(*SetOwnerRequest)(nil),                 // 117: annulus.v1.SetOwnerRequest
-	(*BeginRecoveryRequest)(nil),            // 118: annulus.v1.BeginRecoveryRequest
-	(*SetMoveLimitRequest)(nil),             // 119: annulus.v1.SetMoveLimitRequest
-	(*EvenOwnersRequest)(nil),               // 120: annulus.v1.EvenOwnersRequest
-	(*UpgradeStatus)(nil),                   // 121: annulus.v1.UpgradeStatus
-	(*FinalizeUpgradeResponse)(nil),         // 122: annulus.v1.FinalizeUpgradeResponse
-	(*VerifyStateResponse)(nil),             // 123: annulus.v1.VerifyStateResponse
-	(*ServerChangeResponse)(nil),            // 124: annulus.v1.ServerChangeResponse
-	(*BackupChunk)(nil),                     // 125: annulus.v1.BackupChunk
-	(*ListRevokedResponse)(nil),             // 126: annulus.v1.ListRevokedResponse
-	(*ListAuditResponse)(nil),               // 127: annulus.v1.ListAuditResponse
-	(*RepartitionPlan)(nil),                 // 128: annulus.v1.RepartitionPlan
-	(*NodeTaskResponse)(nil),                // 129: annulus.v1.NodeTaskResponse
-	(*ListPlansResponse)(nil),               // 130: annulus.v1.ListPlansResponse
-	(*GetPlanResponse)(nil),                 // 131: annulus.v1.GetPlanResponse
-	(*ExplainRangeResponse)(nil),            // 132: annulus.v1.ExplainRangeResponse
-	(*ExplainChangeResponse)(nil),           // 133: annulus.v1.ExplainChangeResponse
-	(*WhyKeptResponse)(nil),                 // 134: annulus.v1.WhyKeptResponse
-	(*RecoveryStatus)(nil),                  // 135: annulus.v1.RecoveryStatus
+	(*PendingComparison)(nil),               // 72: annulus.v1.PendingComparison
+	(*ChangeStatus)(nil),                    // 73: annulus.v1.ChangeStatus
+	(*TransitionStatus)(nil),                // 74: annulus.v1.TransitionStatus
+	(*EpochCount)(nil),                      // 75: annulus.v1.EpochCount
+	(*Skew)(nil),                            // 76: annulus.v1.Skew
+	(*RepartitionStatus)(nil),               // 77: annulus.v1.RepartitionStatus
+	(*BalanceStatus)(nil),                   // 78: annulus.v1.BalanceStatus
+	(*ExternalStatus)(nil),                  // 79: annulus.v1.ExternalStatus
+	(*EpochRef)(nil),                        // 80: annulus.v1.EpochRef
+	(MemberState)(0),                        // 81: annulus.v1.MemberState
+	(Availability)(0),                       // 82: annulus.v1.Availability
+	(*TlsStatus)(nil),                       // 83: annulus.v1.TlsStatus
+	(*SnapshotBytes)(nil),                   // 84: annulus.v1.SnapshotBytes
+	(*Delta)(nil),                           // 85: annulus.v1.Delta
+	(*MemberSection)(nil),                   // 86: annulus.v1.MemberSection
+	(*Load)(nil),                            // 87: annulus.v1.Load
+	(*UpgradeStatusRequest)(nil),            // 88: annulus.v1.UpgradeStatusRequest
+	(*FinalizeUpgradeRequest)(nil),          // 89: annulus.v1.FinalizeUpgradeRequest
+	(*VerifyStateRequest)(nil),              // 90: annulus.v1.VerifyStateRequest
+	(*AddServerRequest)(nil),                // 91: annulus.v1.AddServerRequest
+	(*RemoveServerRequest)(nil),             // 92: annulus.v1.RemoveServerRequest
+	(*ReplaceServerRequest)(nil),            // 93: annulus.v1.ReplaceServerRequest
+	(*SetServerAddressRequest)(nil),         // 94: annulus.v1.SetServerAddressRequest
+	(*TransferLeadershipRequest)(nil),       // 95: annulus.v1.TransferLeadershipRequest
+	(*SaveBackupRequest)(nil),               // 96: annulus.v1.SaveBackupRequest
+	(*IdentityRequest)(nil),                 // 97: annulus.v1.IdentityRequest
+	(*ListRevokedRequest)(nil),              // 98: annulus.v1.ListRevokedRequest
+	(*ListAuditRequest)(nil),                // 99: annulus.v1.ListAuditRequest
+	(*PlanRepartitionRequest)(nil),          // 100: annulus.v1.PlanRepartitionRequest
+	(*AbortRepartitionRequest)(nil),         // 101: annulus.v1.AbortRepartitionRequest
+	(*NodeTaskRequest)(nil),                 // 102: annulus.v1.NodeTaskRequest
+	(*SetBalanceRequest)(nil),               // 103: annulus.v1.SetBalanceRequest
+	(*DeleteRingRequest)(nil),               // 104: annulus.v1.DeleteRingRequest
+	(*ForgetNodeRequest)(nil),               // 105: annulus.v1.ForgetNodeRequest
+	(*SetRetentionRequest)(nil),             // 106: annulus.v1.SetRetentionRequest
+	(*MakePlanRequest)(nil),                 // 107: annulus.v1.MakePlanRequest
+	(*ListPlansRequest)(nil),                // 108: annulus.v1.ListPlansRequest
+	(*GetPlanRequest)(nil),                  // 109: annulus.v1.GetPlanRequest
+	(*PlanRequest)(nil),                     // 110: annulus.v1.PlanRequest
+	(*ExplainRangeRequest)(nil),             // 111: annulus.v1.ExplainRangeRequest
+	(*ExplainChangeRequest)(nil),            // 112: annulus.v1.ExplainChangeRequest
+	(*WhyKeptRequest)(nil),                  // 113: annulus.v1.WhyKeptRequest
+	(*GetRecoveryRequest)(nil),              // 114: annulus.v1.GetRecoveryRequest
+	(*AdoptRingRequest)(nil),                // 115: annulus.v1.AdoptRingRequest
+	(*DeclareNodeRequest)(nil),              // 116: annulus.v1.DeclareNodeRequest
+	(*SetAvailabilityRequest)(nil),          // 117: annulus.v1.SetAvailabilityRequest
+	(*SetOwnerRequest)(nil),                 // 118: annulus.v1.SetOwnerRequest
+	(*BeginRecoveryRequest)(nil),            // 119: annulus.v1.BeginRecoveryRequest
+	(*SetMoveLimitRequest)(nil),             // 120: annulus.v1.SetMoveLimitRequest
+	(*EvenOwnersRequest)(nil),               // 121: annulus.v1.EvenOwnersRequest
+	(*UpgradeStatus)(nil),                   // 122: annulus.v1.UpgradeStatus
+	(*FinalizeUpgradeResponse)(nil),         // 123: annulus.v1.FinalizeUpgradeResponse
+	(*VerifyStateResponse)(nil),             // 124: annulus.v1.VerifyStateResponse
+	(*ServerChangeResponse)(nil),            // 125: annulus.v1.ServerChangeResponse
+	(*BackupChunk)(nil),                     // 126: annulus.v1.BackupChunk
+	(*ListRevokedResponse)(nil),             // 127: annulus.v1.ListRevokedResponse
+	(*ListAuditResponse)(nil),               // 128: annulus.v1.ListAuditResponse
+	(*RepartitionPlan)(nil),                 // 129: annulus.v1.RepartitionPlan
+	(*NodeTaskResponse)(nil),                // 130: annulus.v1.NodeTaskResponse
+	(*ListPlansResponse)(nil),               // 131: annulus.v1.ListPlansResponse
+	(*GetPlanResponse)(nil),                 // 132: annulus.v1.GetPlanResponse
+	(*ExplainRangeResponse)(nil),            // 133: annulus.v1.ExplainRangeResponse
+	(*ExplainChangeResponse)(nil),           // 134: annulus.v1.ExplainChangeResponse
+	(*WhyKeptResponse)(nil),                 // 135: annulus.v1.WhyKeptResponse
+	(*RecoveryStatus)(nil),                  // 136: annulus.v1.RecoveryStatus
 }
 var file_annulus_v1_admin_proto_depIdxs = []int32{
 	59,  // 0: annulus.v1.InitClusterRequest.servers:type_name -> annulus.v1.InitClusterRequest.Server
@@ -6627,207 +6648,208 @@ var file_annulus_v1_admin_proto_depIdxs = []int32{
 	63,  // 16: annulus.v1.OkToRestartResponse.handing_over:type_name -> annulus.v1.OkToRestartResponse.HandingOver
 	64,  // 17: annulus.v1.OkToRestartResponse.keys_at_risk:type_name -> annulus.v1.OkToRestartResponse.KeysAtRisk
 	63,  // 18: annulus.v1.OkToRestartResponse.moving:type_name -> annulus.v1.OkToRestartResponse.HandingOver
-	67,  // 19: annulus.v1.ListChangesRequest.mode:type_name -> annulus.v1.ReadMode
-	68,  // 20: annulus.v1.ListChangesResponse.freshness:type_name -> annulus.v1.Freshness
-	72,  // 21: annulus.v1.ListChangesResponse.changes:type_name -> annulus.v1.ChangeStatus
-	71,  // 22: annulus.v1.SlotsAtRisk.lost:type_name -> annulus.v1.SlotSpan
-	71,  // 23: annulus.v1.SlotsAtRisk.empty:type_name -> annulus.v1.SlotSpan
-	67,  // 24: annulus.v1.ListRingsRequest.mode:type_name -> annulus.v1.ReadMode
-	68,  // 25: annulus.v1.ListRingsResponse.freshness:type_name -> annulus.v1.Freshness
-	42,  // 26: annulus.v1.ListRingsResponse.rings:type_name -> annulus.v1.RingStatus
-	67,  // 27: annulus.v1.GetRingRequest.mode:type_name -> annulus.v1.ReadMode
-	50,  // 28: annulus.v1.RingStatus.nodes:type_name -> annulus.v1.NodeStatus
-	72,  // 29: annulus.v1.RingStatus.changes:type_name -> annulus.v1.ChangeStatus
-	73,  // 30: annulus.v1.RingStatus.transition:type_name -> annulus.v1.TransitionStatus
-	51,  // 31: annulus.v1.RingStatus.wave:type_name -> annulus.v1.WaveStatus
-	68,  // 32: annulus.v1.RingStatus.freshness:type_name -> annulus.v1.Freshness
-	74,  // 33: annulus.v1.RingStatus.watchers_at:type_name -> annulus.v1.EpochCount
-	74,  // 34: annulus.v1.RingStatus.nodes_at:type_name -> annulus.v1.EpochCount
-	49,  // 35: annulus.v1.RingStatus.pins:type_name -> annulus.v1.PinStatus
-	8,   // 36: annulus.v1.RingStatus.warm_up:type_name -> annulus.v1.WarmUp
-	46,  // 37: annulus.v1.RingStatus.adoption:type_name -> annulus.v1.Adoption
-	65,  // 38: annulus.v1.RingStatus.node_load:type_name -> annulus.v1.RingStatus.NodeLoadEntry
-	75,  // 39: annulus.v1.RingStatus.keys_skew:type_name -> annulus.v1.Skew
-	75,  // 40: annulus.v1.RingStatus.bytes_skew:type_name -> annulus.v1.Skew
-	75,  // 41: annulus.v1.RingStatus.requests_skew:type_name -> annulus.v1.Skew
-	76,  // 42: annulus.v1.RingStatus.repartition:type_name -> annulus.v1.RepartitionStatus
-	45,  // 43: annulus.v1.RingStatus.conditions:type_name -> annulus.v1.Condition
-	43,  // 44: annulus.v1.RingStatus.projected:type_name -> annulus.v1.ProjectedRing
-	77,  // 45: annulus.v1.RingStatus.balance:type_name -> annulus.v1.BalanceStatus
-	34,  // 46: annulus.v1.RingStatus.state_losses:type_name -> annulus.v1.StateLoss
-	78,  // 47: annulus.v1.RingStatus.external:type_name -> annulus.v1.ExternalStatus
-	2,   // 48: annulus.v1.RingStatus.health:type_name -> annulus.v1.Health
-	44,  // 49: annulus.v1.ProjectedRing.members:type_name -> annulus.v1.ProjectedMember
-	71,  // 50: annulus.v1.Condition.slots:type_name -> annulus.v1.SlotSpan
-	1,   // 51: annulus.v1.Condition.severity:type_name -> annulus.v1.Severity
-	48,  // 52: annulus.v1.Adoption.slowest:type_name -> annulus.v1.Watcher
-	47,  // 53: annulus.v1.Adoption.fork:type_name -> annulus.v1.Fork
-	79,  // 54: annulus.v1.Fork.held:type_name -> annulus.v1.EpochRef
-	71,  // 55: annulus.v1.PinStatus.slots:type_name -> annulus.v1.SlotSpan
-	80,  // 56: annulus.v1.NodeStatus.state:type_name -> annulus.v1.MemberState
-	81,  // 57: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
-	82,  // 58: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
-	67,  // 59: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
-	79,  // 60: annulus.v1.GetSnapshotRequest.have:type_name -> annulus.v1.EpochRef
-	68,  // 61: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
-	83,  // 62: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
-	84,  // 63: annulus.v1.GetSnapshotResponse.delta:type_name -> annulus.v1.Delta
-	67,  // 64: annulus.v1.GetDecodedSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
-	68,  // 65: annulus.v1.DecodedSnapshot.freshness:type_name -> annulus.v1.Freshness
-	85,  // 66: annulus.v1.DecodedSnapshot.members:type_name -> annulus.v1.MemberSection
-	66,  // 67: annulus.v1.DecodedSnapshot.slots:type_name -> annulus.v1.DecodedSnapshot.Slot
-	67,  // 68: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
-	68,  // 69: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
-	79,  // 70: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
-	82,  // 71: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
-	86,  // 72: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
-	3,   // 73: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
-	5,   // 74: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
-	87,  // 75: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
-	88,  // 76: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
-	89,  // 77: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
-	90,  // 78: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
-	91,  // 79: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
-	92,  // 80: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
-	93,  // 81: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
-	94,  // 82: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
-	95,  // 83: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
-	96,  // 84: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
-	96,  // 85: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
-	97,  // 86: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
-	98,  // 87: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
-	7,   // 88: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
-	10,  // 89: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
-	39,  // 90: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
-	41,  // 91: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
-	11,  // 92: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
-	12,  // 93: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
-	13,  // 94: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
-	14,  // 95: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
-	15,  // 96: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
-	16,  // 97: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
-	17,  // 98: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
-	18,  // 99: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
-	19,  // 100: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
-	99,  // 101: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
-	100, // 102: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
-	20,  // 103: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
-	21,  // 104: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
-	22,  // 105: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
-	23,  // 106: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
-	29,  // 107: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
-	101, // 108: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
-	26,  // 109: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
-	28,  // 110: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
-	25,  // 111: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
-	31,  // 112: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
-	37,  // 113: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
-	37,  // 114: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
-	36,  // 115: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
-	32,  // 116: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
-	33,  // 117: annulus.v1.Admin.SetSelfService:input_type -> annulus.v1.SetSelfServiceRequest
-	102, // 118: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
-	35,  // 119: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
-	58,  // 120: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
-	103, // 121: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
-	104, // 122: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
-	105, // 123: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
-	9,   // 124: annulus.v1.Admin.SetWarmUp:input_type -> annulus.v1.SetWarmUpRequest
-	106, // 125: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
-	107, // 126: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
-	108, // 127: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
-	109, // 128: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
-	109, // 129: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
-	110, // 130: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
-	111, // 131: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
-	112, // 132: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
-	52,  // 133: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
-	54,  // 134: annulus.v1.Admin.GetDecodedSnapshot:input_type -> annulus.v1.GetDecodedSnapshotRequest
-	56,  // 135: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
-	113, // 136: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
-	114, // 137: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
-	115, // 138: annulus.v1.Admin.DeclareNode:input_type -> annulus.v1.DeclareNodeRequest
-	116, // 139: annulus.v1.Admin.SetAvailability:input_type -> annulus.v1.SetAvailabilityRequest
-	117, // 140: annulus.v1.Admin.SetOwner:input_type -> annulus.v1.SetOwnerRequest
-	118, // 141: annulus.v1.Admin.BeginRecovery:input_type -> annulus.v1.BeginRecoveryRequest
-	119, // 142: annulus.v1.Admin.SetMoveLimit:input_type -> annulus.v1.SetMoveLimitRequest
-	120, // 143: annulus.v1.Admin.EvenOwners:input_type -> annulus.v1.EvenOwnersRequest
-	4,   // 144: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
-	6,   // 145: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
-	121, // 146: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
-	122, // 147: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
-	123, // 148: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
-	124, // 149: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
-	124, // 150: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
-	124, // 151: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
-	124, // 152: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
-	124, // 153: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
-	125, // 154: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
-	38,  // 155: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
-	38,  // 156: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
-	126, // 157: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
-	127, // 158: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
-	38,  // 159: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
-	38,  // 160: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
-	40,  // 161: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
-	42,  // 162: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
-	38,  // 163: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
-	38,  // 164: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
-	38,  // 165: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
-	38,  // 166: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
-	38,  // 167: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
-	38,  // 168: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
-	38,  // 169: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
-	38,  // 170: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
-	38,  // 171: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
-	128, // 172: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
-	38,  // 173: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
-	38,  // 174: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
-	38,  // 175: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
-	38,  // 176: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
-	24,  // 177: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
-	30,  // 178: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
-	129, // 179: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
-	27,  // 180: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
-	72,  // 181: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
-	38,  // 182: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
-	38,  // 183: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
-	38,  // 184: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
-	38,  // 185: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
-	38,  // 186: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
-	38,  // 187: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
-	38,  // 188: annulus.v1.Admin.SetSelfService:output_type -> annulus.v1.MutationResponse
-	38,  // 189: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
-	77,  // 190: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
-	38,  // 191: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
-	38,  // 192: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
-	38,  // 193: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
-	38,  // 194: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
-	38,  // 195: annulus.v1.Admin.SetWarmUp:output_type -> annulus.v1.MutationResponse
-	38,  // 196: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
-	130, // 197: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
-	131, // 198: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
-	38,  // 199: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
-	38,  // 200: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
-	132, // 201: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
-	133, // 202: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
-	134, // 203: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
-	53,  // 204: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
-	55,  // 205: annulus.v1.Admin.GetDecodedSnapshot:output_type -> annulus.v1.DecodedSnapshot
-	57,  // 206: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
-	135, // 207: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
-	38,  // 208: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
-	38,  // 209: annulus.v1.Admin.DeclareNode:output_type -> annulus.v1.MutationResponse
-	38,  // 210: annulus.v1.Admin.SetAvailability:output_type -> annulus.v1.MutationResponse
-	38,  // 211: annulus.v1.Admin.SetOwner:output_type -> annulus.v1.MutationResponse
-	38,  // 212: annulus.v1.Admin.BeginRecovery:output_type -> annulus.v1.MutationResponse
-	38,  // 213: annulus.v1.Admin.SetMoveLimit:output_type -> annulus.v1.MutationResponse
-	38,  // 214: annulus.v1.Admin.EvenOwners:output_type -> annulus.v1.MutationResponse
-	144, // [144:215] is the sub-list for method output_type
-	73,  // [73:144] is the sub-list for method input_type
-	73,  // [73:73] is the sub-list for extension type_name
-	73,  // [73:73] is the sub-list for extension extendee
-	0,   // [0:73] is the sub-list for field type_name
+	72,  // 19: annulus.v1.OkToRestartResponse.comparisons:type_name -> annulus.v1.PendingComparison
+	67,  // 20: annulus.v1.ListChangesRequest.mode:type_name -> annulus.v1.ReadMode
+	68,  // 21: annulus.v1.ListChangesResponse.freshness:type_name -> annulus.v1.Freshness
+	73,  // 22: annulus.v1.ListChangesResponse.changes:type_name -> annulus.v1.ChangeStatus
+	71,  // 23: annulus.v1.SlotsAtRisk.lost:type_name -> annulus.v1.SlotSpan
+	71,  // 24: annulus.v1.SlotsAtRisk.empty:type_name -> annulus.v1.SlotSpan
+	67,  // 25: annulus.v1.ListRingsRequest.mode:type_name -> annulus.v1.ReadMode
+	68,  // 26: annulus.v1.ListRingsResponse.freshness:type_name -> annulus.v1.Freshness
+	42,  // 27: annulus.v1.ListRingsResponse.rings:type_name -> annulus.v1.RingStatus
+	67,  // 28: annulus.v1.GetRingRequest.mode:type_name -> annulus.v1.ReadMode
+	50,  // 29: annulus.v1.RingStatus.nodes:type_name -> annulus.v1.NodeStatus
+	73,  // 30: annulus.v1.RingStatus.changes:type_name -> annulus.v1.ChangeStatus
+	74,  // 31: annulus.v1.RingStatus.transition:type_name -> annulus.v1.TransitionStatus
+	51,  // 32: annulus.v1.RingStatus.wave:type_name -> annulus.v1.WaveStatus
+	68,  // 33: annulus.v1.RingStatus.freshness:type_name -> annulus.v1.Freshness
+	75,  // 34: annulus.v1.RingStatus.watchers_at:type_name -> annulus.v1.EpochCount
+	75,  // 35: annulus.v1.RingStatus.nodes_at:type_name -> annulus.v1.EpochCount
+	49,  // 36: annulus.v1.RingStatus.pins:type_name -> annulus.v1.PinStatus
+	8,   // 37: annulus.v1.RingStatus.warm_up:type_name -> annulus.v1.WarmUp
+	46,  // 38: annulus.v1.RingStatus.adoption:type_name -> annulus.v1.Adoption
+	65,  // 39: annulus.v1.RingStatus.node_load:type_name -> annulus.v1.RingStatus.NodeLoadEntry
+	76,  // 40: annulus.v1.RingStatus.keys_skew:type_name -> annulus.v1.Skew
+	76,  // 41: annulus.v1.RingStatus.bytes_skew:type_name -> annulus.v1.Skew
+	76,  // 42: annulus.v1.RingStatus.requests_skew:type_name -> annulus.v1.Skew
+	77,  // 43: annulus.v1.RingStatus.repartition:type_name -> annulus.v1.RepartitionStatus
+	45,  // 44: annulus.v1.RingStatus.conditions:type_name -> annulus.v1.Condition
+	43,  // 45: annulus.v1.RingStatus.projected:type_name -> annulus.v1.ProjectedRing
+	78,  // 46: annulus.v1.RingStatus.balance:type_name -> annulus.v1.BalanceStatus
+	34,  // 47: annulus.v1.RingStatus.state_losses:type_name -> annulus.v1.StateLoss
+	79,  // 48: annulus.v1.RingStatus.external:type_name -> annulus.v1.ExternalStatus
+	2,   // 49: annulus.v1.RingStatus.health:type_name -> annulus.v1.Health
+	44,  // 50: annulus.v1.ProjectedRing.members:type_name -> annulus.v1.ProjectedMember
+	71,  // 51: annulus.v1.Condition.slots:type_name -> annulus.v1.SlotSpan
+	1,   // 52: annulus.v1.Condition.severity:type_name -> annulus.v1.Severity
+	48,  // 53: annulus.v1.Adoption.slowest:type_name -> annulus.v1.Watcher
+	47,  // 54: annulus.v1.Adoption.fork:type_name -> annulus.v1.Fork
+	80,  // 55: annulus.v1.Fork.held:type_name -> annulus.v1.EpochRef
+	71,  // 56: annulus.v1.PinStatus.slots:type_name -> annulus.v1.SlotSpan
+	81,  // 57: annulus.v1.NodeStatus.state:type_name -> annulus.v1.MemberState
+	82,  // 58: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
+	83,  // 59: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
+	67,  // 60: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
+	80,  // 61: annulus.v1.GetSnapshotRequest.have:type_name -> annulus.v1.EpochRef
+	68,  // 62: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
+	84,  // 63: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
+	85,  // 64: annulus.v1.GetSnapshotResponse.delta:type_name -> annulus.v1.Delta
+	67,  // 65: annulus.v1.GetDecodedSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
+	68,  // 66: annulus.v1.DecodedSnapshot.freshness:type_name -> annulus.v1.Freshness
+	86,  // 67: annulus.v1.DecodedSnapshot.members:type_name -> annulus.v1.MemberSection
+	66,  // 68: annulus.v1.DecodedSnapshot.slots:type_name -> annulus.v1.DecodedSnapshot.Slot
+	67,  // 69: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
+	68,  // 70: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
+	80,  // 71: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
+	83,  // 72: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
+	87,  // 73: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
+	3,   // 74: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
+	5,   // 75: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
+	88,  // 76: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
+	89,  // 77: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
+	90,  // 78: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
+	91,  // 79: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
+	92,  // 80: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
+	93,  // 81: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
+	94,  // 82: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
+	95,  // 83: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
+	96,  // 84: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
+	97,  // 85: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
+	97,  // 86: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
+	98,  // 87: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
+	99,  // 88: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
+	7,   // 89: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
+	10,  // 90: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
+	39,  // 91: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
+	41,  // 92: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
+	11,  // 93: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
+	12,  // 94: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
+	13,  // 95: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
+	14,  // 96: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
+	15,  // 97: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
+	16,  // 98: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
+	17,  // 99: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
+	18,  // 100: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
+	19,  // 101: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
+	100, // 102: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
+	101, // 103: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
+	20,  // 104: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
+	21,  // 105: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
+	22,  // 106: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
+	23,  // 107: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
+	29,  // 108: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
+	102, // 109: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
+	26,  // 110: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
+	28,  // 111: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
+	25,  // 112: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
+	31,  // 113: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
+	37,  // 114: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
+	37,  // 115: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
+	36,  // 116: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
+	32,  // 117: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
+	33,  // 118: annulus.v1.Admin.SetSelfService:input_type -> annulus.v1.SetSelfServiceRequest
+	103, // 119: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
+	35,  // 120: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
+	58,  // 121: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
+	104, // 122: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
+	105, // 123: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
+	106, // 124: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
+	9,   // 125: annulus.v1.Admin.SetWarmUp:input_type -> annulus.v1.SetWarmUpRequest
+	107, // 126: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
+	108, // 127: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
+	109, // 128: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
+	110, // 129: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
+	110, // 130: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
+	111, // 131: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
+	112, // 132: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
+	113, // 133: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
+	52,  // 134: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
+	54,  // 135: annulus.v1.Admin.GetDecodedSnapshot:input_type -> annulus.v1.GetDecodedSnapshotRequest
+	56,  // 136: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
+	114, // 137: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
+	115, // 138: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
+	116, // 139: annulus.v1.Admin.DeclareNode:input_type -> annulus.v1.DeclareNodeRequest
+	117, // 140: annulus.v1.Admin.SetAvailability:input_type -> annulus.v1.SetAvailabilityRequest
+	118, // 141: annulus.v1.Admin.SetOwner:input_type -> annulus.v1.SetOwnerRequest
+	119, // 142: annulus.v1.Admin.BeginRecovery:input_type -> annulus.v1.BeginRecoveryRequest
+	120, // 143: annulus.v1.Admin.SetMoveLimit:input_type -> annulus.v1.SetMoveLimitRequest
+	121, // 144: annulus.v1.Admin.EvenOwners:input_type -> annulus.v1.EvenOwnersRequest
+	4,   // 145: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
+	6,   // 146: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
+	122, // 147: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
+	123, // 148: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
+	124, // 149: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
+	125, // 150: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
+	125, // 151: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
+	125, // 152: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
+	125, // 153: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
+	125, // 154: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
+	126, // 155: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
+	38,  // 156: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
+	38,  // 157: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
+	127, // 158: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
+	128, // 159: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
+	38,  // 160: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
+	38,  // 161: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
+	40,  // 162: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
+	42,  // 163: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
+	38,  // 164: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
+	38,  // 165: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
+	38,  // 166: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
+	38,  // 167: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
+	38,  // 168: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
+	38,  // 169: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
+	38,  // 170: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
+	38,  // 171: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
+	38,  // 172: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
+	129, // 173: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
+	38,  // 174: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
+	38,  // 175: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
+	38,  // 176: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
+	38,  // 177: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
+	24,  // 178: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
+	30,  // 179: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
+	130, // 180: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
+	27,  // 181: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
+	73,  // 182: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
+	38,  // 183: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
+	38,  // 184: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
+	38,  // 185: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
+	38,  // 186: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
+	38,  // 187: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
+	38,  // 188: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
+	38,  // 189: annulus.v1.Admin.SetSelfService:output_type -> annulus.v1.MutationResponse
+	38,  // 190: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
+	78,  // 191: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
+	38,  // 192: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
+	38,  // 193: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
+	38,  // 194: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
+	38,  // 195: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
+	38,  // 196: annulus.v1.Admin.SetWarmUp:output_type -> annulus.v1.MutationResponse
+	38,  // 197: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
+	131, // 198: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
+	132, // 199: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
+	38,  // 200: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
+	38,  // 201: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
+	133, // 202: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
+	134, // 203: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
+	135, // 204: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
+	53,  // 205: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
+	55,  // 206: annulus.v1.Admin.GetDecodedSnapshot:output_type -> annulus.v1.DecodedSnapshot
+	57,  // 207: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
+	136, // 208: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
+	38,  // 209: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
+	38,  // 210: annulus.v1.Admin.DeclareNode:output_type -> annulus.v1.MutationResponse
+	38,  // 211: annulus.v1.Admin.SetAvailability:output_type -> annulus.v1.MutationResponse
+	38,  // 212: annulus.v1.Admin.SetOwner:output_type -> annulus.v1.MutationResponse
+	38,  // 213: annulus.v1.Admin.BeginRecovery:output_type -> annulus.v1.MutationResponse
+	38,  // 214: annulus.v1.Admin.SetMoveLimit:output_type -> annulus.v1.MutationResponse
+	38,  // 215: annulus.v1.Admin.EvenOwners:output_type -> annulus.v1.MutationResponse
+	145, // [145:216] is the sub-list for method output_type
+	74,  // [74:145] is the sub-list for method input_type
+	74,  // [74:74] is the sub-list for extension type_name
+	74,  // [74:74] is the sub-list for extension extendee
+	0,   // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_admin_proto_init() }

@@ -120,7 +120,10 @@ type UpgradeStatus struct {
 	// Every member, and every other connected agent.
 	Agents []*UpgradeStatus_Agent `protobuf:"bytes,4,rep,name=agents,proto3" json:"agents,omitempty"`
 	// What is not ready for `target_level`, one sentence each.
-	Blockers      []string `protobuf:"bytes,5,rep,name=blockers,proto3" json:"blockers,omitempty"`
+	Blockers []string `protobuf:"bytes,5,rep,name=blockers,proto3" json:"blockers,omitempty"`
+	// The members of durable rings that have yet to compare their replicas. From level 9, the upgrade is complete
+	// once this is empty.
+	Comparisons   []*PendingComparison `protobuf:"bytes,6,rep,name=comparisons,proto3" json:"comparisons,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -190,6 +193,84 @@ func (x *UpgradeStatus) GetBlockers() []string {
 	return nil
 }
 
+func (x *UpgradeStatus) GetComparisons() []*PendingComparison {
+	if x != nil {
+		return x.Comparisons
+	}
+	return nil
+}
+
+// A member that has yet to compare its replicas with their owners' after an upgrade.
+type PendingComparison struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Ring  string                 `protobuf:"bytes,1,opt,name=ring,proto3" json:"ring,omitempty"`
+	Node  string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
+	// Absent if the member has not reported under the current ownership terms.
+	SlotsLeft *uint32 `protobuf:"varint,3,opt,name=slots_left,json=slotsLeft,proto3,oneof" json:"slots_left,omitempty"`
+	// The member is connected, and has reported to this leader.
+	Connected     bool `protobuf:"varint,4,opt,name=connected,proto3" json:"connected,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PendingComparison) Reset() {
+	*x = PendingComparison{}
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PendingComparison) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PendingComparison) ProtoMessage() {}
+
+func (x *PendingComparison) ProtoReflect() protoreflect.Message {
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PendingComparison.ProtoReflect.Descriptor instead.
+func (*PendingComparison) Descriptor() ([]byte, []int) {
+	return file_annulus_v1_upgrade_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *PendingComparison) GetRing() string {
+	if x != nil {
+		return x.Ring
+	}
+	return ""
+}
+
+func (x *PendingComparison) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *PendingComparison) GetSlotsLeft() uint32 {
+	if x != nil && x.SlotsLeft != nil {
+		return *x.SlotsLeft
+	}
+	return 0
+}
+
+func (x *PendingComparison) GetConnected() bool {
+	if x != nil {
+		return x.Connected
+	}
+	return false
+}
+
 type FinalizeUpgradeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -198,7 +279,7 @@ type FinalizeUpgradeRequest struct {
 
 func (x *FinalizeUpgradeRequest) Reset() {
 	*x = FinalizeUpgradeRequest{}
-	mi := &file_annulus_v1_upgrade_proto_msgTypes[3]
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -210,7 +291,7 @@ func (x *FinalizeUpgradeRequest) String() string {
 func (*FinalizeUpgradeRequest) ProtoMessage() {}
 
 func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_upgrade_proto_msgTypes[3]
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -223,7 +304,7 @@ func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_upgrade_proto_rawDescGZIP(), []int{3}
+	return file_annulus_v1_upgrade_proto_rawDescGZIP(), []int{4}
 }
 
 type FinalizeUpgradeResponse struct {
@@ -237,7 +318,7 @@ type FinalizeUpgradeResponse struct {
 
 func (x *FinalizeUpgradeResponse) Reset() {
 	*x = FinalizeUpgradeResponse{}
-	mi := &file_annulus_v1_upgrade_proto_msgTypes[4]
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -249,7 +330,7 @@ func (x *FinalizeUpgradeResponse) String() string {
 func (*FinalizeUpgradeResponse) ProtoMessage() {}
 
 func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_upgrade_proto_msgTypes[4]
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -262,7 +343,7 @@ func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_upgrade_proto_rawDescGZIP(), []int{4}
+	return file_annulus_v1_upgrade_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *FinalizeUpgradeResponse) GetFeatureLevel() uint32 {
@@ -287,7 +368,7 @@ type VerifyStateRequest struct {
 
 func (x *VerifyStateRequest) Reset() {
 	*x = VerifyStateRequest{}
-	mi := &file_annulus_v1_upgrade_proto_msgTypes[5]
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -299,7 +380,7 @@ func (x *VerifyStateRequest) String() string {
 func (*VerifyStateRequest) ProtoMessage() {}
 
 func (x *VerifyStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_upgrade_proto_msgTypes[5]
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -312,7 +393,7 @@ func (x *VerifyStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyStateRequest.ProtoReflect.Descriptor instead.
 func (*VerifyStateRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_upgrade_proto_rawDescGZIP(), []int{5}
+	return file_annulus_v1_upgrade_proto_rawDescGZIP(), []int{6}
 }
 
 type VerifyStateResponse struct {
@@ -326,7 +407,7 @@ type VerifyStateResponse struct {
 
 func (x *VerifyStateResponse) Reset() {
 	*x = VerifyStateResponse{}
-	mi := &file_annulus_v1_upgrade_proto_msgTypes[6]
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -338,7 +419,7 @@ func (x *VerifyStateResponse) String() string {
 func (*VerifyStateResponse) ProtoMessage() {}
 
 func (x *VerifyStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_upgrade_proto_msgTypes[6]
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -351,7 +432,7 @@ func (x *VerifyStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyStateResponse.ProtoReflect.Descriptor instead.
 func (*VerifyStateResponse) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_upgrade_proto_rawDescGZIP(), []int{6}
+	return file_annulus_v1_upgrade_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *VerifyStateResponse) GetIndex() uint64 {
@@ -382,7 +463,7 @@ type UpgradeStatus_Server struct {
 
 func (x *UpgradeStatus_Server) Reset() {
 	*x = UpgradeStatus_Server{}
-	mi := &file_annulus_v1_upgrade_proto_msgTypes[7]
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -394,7 +475,7 @@ func (x *UpgradeStatus_Server) String() string {
 func (*UpgradeStatus_Server) ProtoMessage() {}
 
 func (x *UpgradeStatus_Server) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_upgrade_proto_msgTypes[7]
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -450,7 +531,7 @@ type UpgradeStatus_Agent struct {
 
 func (x *UpgradeStatus_Agent) Reset() {
 	*x = UpgradeStatus_Agent{}
-	mi := &file_annulus_v1_upgrade_proto_msgTypes[8]
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -462,7 +543,7 @@ func (x *UpgradeStatus_Agent) String() string {
 func (*UpgradeStatus_Agent) ProtoMessage() {}
 
 func (x *UpgradeStatus_Agent) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_upgrade_proto_msgTypes[8]
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -510,7 +591,7 @@ type VerifyStateResponse_Server struct {
 
 func (x *VerifyStateResponse_Server) Reset() {
 	*x = VerifyStateResponse_Server{}
-	mi := &file_annulus_v1_upgrade_proto_msgTypes[9]
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -522,7 +603,7 @@ func (x *VerifyStateResponse_Server) String() string {
 func (*VerifyStateResponse_Server) ProtoMessage() {}
 
 func (x *VerifyStateResponse_Server) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_upgrade_proto_msgTypes[9]
+	mi := &file_annulus_v1_upgrade_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -535,7 +616,7 @@ func (x *VerifyStateResponse_Server) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyStateResponse_Server.ProtoReflect.Descriptor instead.
 func (*VerifyStateResponse_Server) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_upgrade_proto_rawDescGZIP(), []int{6, 0}
+	return file_annulus_v1_upgrade_proto_rawDescGZIP(), []int{7, 0}
 }
 
 func (x *VerifyStateResponse_Server) GetId() uint64 {
@@ -561,13 +642,14 @@ const file_annulus_v1_upgrade_proto_rawDesc = "" +
 	"\x05Build\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12*\n" +
 	"\x11max_feature_level\x18\x02 \x01(\rR\x0fmaxFeatureLevel\"\x16\n" +
-	"\x14UpgradeStatusRequest\"\xd6\x03\n" +
+	"\x14UpgradeStatusRequest\"\x97\x04\n" +
 	"\rUpgradeStatus\x12#\n" +
 	"\rfeature_level\x18\x01 \x01(\rR\ffeatureLevel\x12!\n" +
 	"\ftarget_level\x18\x02 \x01(\rR\vtargetLevel\x12:\n" +
 	"\aservers\x18\x03 \x03(\v2 .annulus.v1.UpgradeStatus.ServerR\aservers\x127\n" +
 	"\x06agents\x18\x04 \x03(\v2\x1f.annulus.v1.UpgradeStatus.AgentR\x06agents\x12\x1a\n" +
-	"\bblockers\x18\x05 \x03(\tR\bblockers\x1a\x91\x01\n" +
+	"\bblockers\x18\x05 \x03(\tR\bblockers\x12?\n" +
+	"\vcomparisons\x18\x06 \x03(\v2\x1d.annulus.v1.PendingComparisonR\vcomparisons\x1a\x91\x01\n" +
 	"\x06Server\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\bendpoint\x18\x02 \x01(\tR\bendpoint\x12'\n" +
@@ -579,7 +661,14 @@ const file_annulus_v1_upgrade_proto_rawDesc = "" +
 	"\x05Agent\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12'\n" +
-	"\x05build\x18\x03 \x01(\v2\x11.annulus.v1.BuildR\x05build\"\x18\n" +
+	"\x05build\x18\x03 \x01(\v2\x11.annulus.v1.BuildR\x05build\"\x8c\x01\n" +
+	"\x11PendingComparison\x12\x12\n" +
+	"\x04ring\x18\x01 \x01(\tR\x04ring\x12\x12\n" +
+	"\x04node\x18\x02 \x01(\tR\x04node\x12\"\n" +
+	"\n" +
+	"slots_left\x18\x03 \x01(\rH\x00R\tslotsLeft\x88\x01\x01\x12\x1c\n" +
+	"\tconnected\x18\x04 \x01(\bR\tconnectedB\r\n" +
+	"\v_slots_left\"\x18\n" +
 	"\x16FinalizeUpgradeRequest\"e\n" +
 	"\x17FinalizeUpgradeResponse\x12#\n" +
 	"\rfeature_level\x18\x01 \x01(\rR\ffeatureLevel\x12%\n" +
@@ -608,30 +697,32 @@ func file_annulus_v1_upgrade_proto_rawDescGZIP() []byte {
 	return file_annulus_v1_upgrade_proto_rawDescData
 }
 
-var file_annulus_v1_upgrade_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_annulus_v1_upgrade_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_annulus_v1_upgrade_proto_goTypes = []any{
 	(*Build)(nil),                      // 0: annulus.v1.Build
 	(*UpgradeStatusRequest)(nil),       // 1: annulus.v1.UpgradeStatusRequest
 	(*UpgradeStatus)(nil),              // 2: annulus.v1.UpgradeStatus
-	(*FinalizeUpgradeRequest)(nil),     // 3: annulus.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil),    // 4: annulus.v1.FinalizeUpgradeResponse
-	(*VerifyStateRequest)(nil),         // 5: annulus.v1.VerifyStateRequest
-	(*VerifyStateResponse)(nil),        // 6: annulus.v1.VerifyStateResponse
-	(*UpgradeStatus_Server)(nil),       // 7: annulus.v1.UpgradeStatus.Server
-	(*UpgradeStatus_Agent)(nil),        // 8: annulus.v1.UpgradeStatus.Agent
-	(*VerifyStateResponse_Server)(nil), // 9: annulus.v1.VerifyStateResponse.Server
+	(*PendingComparison)(nil),          // 3: annulus.v1.PendingComparison
+	(*FinalizeUpgradeRequest)(nil),     // 4: annulus.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),    // 5: annulus.v1.FinalizeUpgradeResponse
+	(*VerifyStateRequest)(nil),         // 6: annulus.v1.VerifyStateRequest
+	(*VerifyStateResponse)(nil),        // 7: annulus.v1.VerifyStateResponse
+	(*UpgradeStatus_Server)(nil),       // 8: annulus.v1.UpgradeStatus.Server
+	(*UpgradeStatus_Agent)(nil),        // 9: annulus.v1.UpgradeStatus.Agent
+	(*VerifyStateResponse_Server)(nil), // 10: annulus.v1.VerifyStateResponse.Server
 }
 var file_annulus_v1_upgrade_proto_depIdxs = []int32{
-	7, // 0: annulus.v1.UpgradeStatus.servers:type_name -> annulus.v1.UpgradeStatus.Server
-	8, // 1: annulus.v1.UpgradeStatus.agents:type_name -> annulus.v1.UpgradeStatus.Agent
-	9, // 2: annulus.v1.VerifyStateResponse.servers:type_name -> annulus.v1.VerifyStateResponse.Server
-	0, // 3: annulus.v1.UpgradeStatus.Server.build:type_name -> annulus.v1.Build
-	0, // 4: annulus.v1.UpgradeStatus.Agent.build:type_name -> annulus.v1.Build
-	5, // [5:5] is the sub-list for method output_type
-	5, // [5:5] is the sub-list for method input_type
-	5, // [5:5] is the sub-list for extension type_name
-	5, // [5:5] is the sub-list for extension extendee
-	0, // [0:5] is the sub-list for field type_name
+	8,  // 0: annulus.v1.UpgradeStatus.servers:type_name -> annulus.v1.UpgradeStatus.Server
+	9,  // 1: annulus.v1.UpgradeStatus.agents:type_name -> annulus.v1.UpgradeStatus.Agent
+	3,  // 2: annulus.v1.UpgradeStatus.comparisons:type_name -> annulus.v1.PendingComparison
+	10, // 3: annulus.v1.VerifyStateResponse.servers:type_name -> annulus.v1.VerifyStateResponse.Server
+	0,  // 4: annulus.v1.UpgradeStatus.Server.build:type_name -> annulus.v1.Build
+	0,  // 5: annulus.v1.UpgradeStatus.Agent.build:type_name -> annulus.v1.Build
+	6,  // [6:6] is the sub-list for method output_type
+	6,  // [6:6] is the sub-list for method input_type
+	6,  // [6:6] is the sub-list for extension type_name
+	6,  // [6:6] is the sub-list for extension extendee
+	0,  // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_upgrade_proto_init() }
@@ -639,14 +730,15 @@ func file_annulus_v1_upgrade_proto_init() {
 	if File_annulus_v1_upgrade_proto != nil {
 		return
 	}
-	file_annulus_v1_upgrade_proto_msgTypes[7].OneofWrappers = []any{}
+	file_annulus_v1_upgrade_proto_msgTypes[3].OneofWrappers = []any{}
+	file_annulus_v1_upgrade_proto_msgTypes[8].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_annulus_v1_upgrade_proto_rawDesc), len(file_annulus_v1_upgrade_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

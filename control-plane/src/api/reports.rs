@@ -4,7 +4,7 @@ use annulus_membership::{
     BatchId, BatchOrder, Directive, DropCounts, Held, MAX_INSTANCE_BYTES, MAX_MEMBERS, MAX_SEALED,
     MoveProgress, Report, RingState, ServiceReport, SlotReport, Spans, TransitionState,
     refill::Loss,
-    reports::{Address, Gaps, Probe, ProbeFailure, Problem, Severity},
+    reports::{Address, Comparison, Gaps, Probe, ProbeFailure, Problem, Severity},
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{Endpoint, Epoch, NodeId, Position, SessionId, Slot};
@@ -110,6 +110,12 @@ pub(super) fn report(
         store_outlives_agent: message.store_outlives_agent,
         needs_copies: message.needs_copies,
         catching_up: message.catching_up,
+        comparison: message.comparison.map(|comparison| Comparison {
+            is_finalized: comparison.finalized,
+            epoch: Epoch(comparison.epoch),
+            slots_left: comparison.slots_left,
+            is_ring_compared: comparison.ring_compared,
+        }),
         service: service(message.service.unwrap_or_default())?,
         can_repartition: message.can_repartition,
         repartition: message.repartition.map(super::repartition::progress),
@@ -323,6 +329,7 @@ pub(super) fn directive(
         service_instance: directive.service_instance,
         samples_sizes: directive.samples_sizes,
         feature_level: level.0,
+        ring_compared: directive.is_ring_compared,
         accepted_loss: lost.map(|slot| slot.0).collect(),
         restart: Some(v1::RestartStatus {
             ready: directive.ready,

@@ -199,6 +199,12 @@ pub(crate) enum ApiError {
          dropping, or a refill could not copy"
     )]
     KeysAtRisk { node: NodeId, slots: usize },
+    /// A maintenance would hand over slots whose replicas are still being compared after an upgrade.
+    #[error(
+        "{node} may have the only copy of values that reads have returned, until these members have compared \
+         their replicas after the upgrade: {members}"
+    )]
+    ComparisonPending { node: NodeId, members: String },
     /// A new hash would delete every entry of a cache.
     #[error("a new hash deletes every entry of the cache {ring}")]
     EmptiesCache { ring: RingName },
@@ -311,6 +317,7 @@ impl ApiError {
             | Self::NotEnoughSpace(_)
             | Self::NotEnoughMemory(_)
             | Self::KeysAtRisk { .. }
+            | Self::ComparisonPending { .. }
             | Self::EmptiesCache { .. }
             | Self::RemovalLosesState { .. }
             | Self::EmptiesStore { .. }
@@ -382,6 +389,7 @@ impl ApiError {
             Self::NotEnoughSpace(_) => "NotEnoughSpace",
             Self::NotEnoughMemory(_) => "NotEnoughMemory",
             Self::KeysAtRisk { .. } => "KeysAtRisk",
+            Self::ComparisonPending { .. } => "ComparisonPending",
             Self::EmptiesCache { .. } => "EmptiesCache",
             Self::RemovalLosesState { .. } => "RemovalLosesState",
             Self::EmptiesStore { .. } => "EmptiesStore",

@@ -3138,6 +3138,10 @@ pub struct UpgradeStatus {
     /// What is not ready for `target_level`, one sentence each.
     #[prost(string, repeated, tag = "5")]
     pub blockers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The members of durable rings that have yet to compare their replicas. From level 9, the upgrade is complete
+    /// once this is empty.
+    #[prost(message, repeated, tag = "6")]
+    pub comparisons: ::prost::alloc::vec::Vec<PendingComparison>,
 }
 /// Nested message and enum types in `UpgradeStatus`.
 pub mod upgrade_status {
@@ -3164,6 +3168,20 @@ pub mod upgrade_status {
         #[prost(message, optional, tag = "3")]
         pub build: ::core::option::Option<super::Build>,
     }
+}
+/// A member that has yet to compare its replicas with their owners' after an upgrade.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PendingComparison {
+    #[prost(string, tag = "1")]
+    pub ring: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    /// Absent if the member has not reported under the current ownership terms.
+    #[prost(uint32, optional, tag = "3")]
+    pub slots_left: ::core::option::Option<u32>,
+    /// The member is connected, and has reported to this leader.
+    #[prost(bool, tag = "4")]
+    pub connected: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinalizeUpgradeRequest {}
@@ -4267,6 +4285,11 @@ pub struct OkToRestartResponse {
     /// Members of an external ring that cannot be stopped before a mover has finished its task for these slots.
     #[prost(message, repeated, tag = "9")]
     pub moving: ::prost::alloc::vec::Vec<ok_to_restart_response::HandingOver>,
+    /// Nodes that cannot be stopped before the members in `comparisons` have compared their replicas.
+    #[prost(string, repeated, tag = "10")]
+    pub awaiting_comparison: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "11")]
+    pub comparisons: ::prost::alloc::vec::Vec<PendingComparison>,
 }
 /// Nested message and enum types in `OkToRestartResponse`.
 pub mod ok_to_restart_response {
@@ -10989,6 +11012,25 @@ pub struct Report {
     /// Cache rings only. Never a delta. Absent = the store cannot be refilled.
     #[prost(message, optional, tag = "170")]
     pub lost_slots: ::core::option::Option<LostSlots>,
+    /// Read only on durable rings. Never a delta. Absent from an agent before 0.8.0.
+    #[prost(message, optional, tag = "180")]
+    pub comparison: ::core::option::Option<ReplicaComparison>,
+}
+/// A node's progress in comparing its replicas with their owners' after an upgrade from 0.7.0 or earlier.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicaComparison {
+    /// These comparisons began at feature level 9 or later, when no owner of 0.7.0 was left.
+    #[prost(bool, tag = "1")]
+    pub finalized: bool,
+    /// The epoch of the view under which it counted `slots_left`.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// The replicas that have yet to match in their current ownership terms. Absent = not counted yet.
+    #[prost(uint32, optional, tag = "3")]
+    pub slots_left: ::core::option::Option<u32>,
+    /// The node has saved Directive.ring_compared, and compares no more.
+    #[prost(bool, tag = "4")]
+    pub ring_compared: bool,
 }
 /// The slots whose entries a cache node has lost. It reports them until RefillTerms.recorded_loss equals `id`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -11431,6 +11473,10 @@ pub struct Directive {
     /// Rings with hash tags: the slots whose loss an operator has accepted in a running removal.
     #[prost(uint32, repeated, tag = "122")]
     pub accepted_loss: ::prost::alloc::vec::Vec<u32>,
+    /// Durable rings from level 9: every member's replicas have matched their owners' in the same ownership terms, so
+    /// the ring holds no record that an owner of 0.7.0 or earlier revived. Only a lower level revokes it.
+    #[prost(bool, tag = "123")]
+    pub ring_compared: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestartStatus {

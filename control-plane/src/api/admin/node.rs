@@ -1,6 +1,6 @@
 //! Calls about nodes, zones and their membership changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_membership::{
     Blocked, Change, ForcedRemoval, Rejection, Reports, Restart, RingCommand, join_and_remove,
@@ -211,16 +211,25 @@ pub(super) async fn maintain(
     let (id, name) = admin
         .screen(call, &request.request_id, &request.ring, &command, false)
         .await?;
-    let has_refills = context.read_state(|state| {
-        let ring = state.rings.get(&name);
-        ring.is_some_and(|ring| ring.refills_replicas())
+    let (has_refills, is_durable) = context.read_state(|state| {
+        state.rings.get(&name).map_or((false, false), |ring| {
+            (
+                ring.refills_replicas(),
+                ring.capabilities().fences_failovers,
+            )
+        })
     });
-    if has_refills && request.for_ms.is_some() && !request.accept {
-        // Only the leader knows which replicas lack keys.
-        if let Place::Leader(leader) = call.place(context).await? {
-            request.request_id = convert::id128_bytes(id.0);
-            return forward!(admin, call, leader.maintain_node(request), Write);
-        }
+    if !(has_refills || is_durable) || request.for_ms.is_none() || request.accept {
+        return admin.propose(call, id, name, command).await;
+    }
+    // Only the leader knows which replicas lack keys.
+    if let Place::Leader(leader) = call.place(context).await? {
+        request.request_id = convert::id128_bytes(id.0);
+        return forward!(admin, call, leader.maintain_node(request), Write);
+    }
+    if is_durable {
+        check_comparisons(admin, call, &name, &node).await?;
+    } else {
         await_members(context, call, |ring, _| *ring == name).await?;
         super::store_checks::refresh(context, call, &name).await;
         let slots = context.view_for(id, &name).and_then(|view| {
@@ -232,6 +241,39 @@ pub(super) async fn maintain(
         }
     }
     admin.propose(call, id, name, command).await
+}
+
+/// Fails while other members have yet to compare their replicas with those that `node` would hand over.
+async fn check_comparisons(
+    admin: &Admin,
+    call: &Call,
+    name: &RingName,
+    node: &NodeId,
+) -> Result<(), ApiError> {
+    let context = &admin.context;
+    let view = admin.view(name)?;
+    if view
+        .reports()
+        .is_some_and(|reports| reports.is_compared(view.ring()))
+    {
+        return Ok(());
+    }
+    await_members(context, call, |ring, _| ring == name).await?;
+    let view = admin.view(name)?;
+    let reports = view.reports().ok_or(ApiError::LeaderMoved)?;
+    let now_ms = context.clock.now_ms();
+    let awaited = restart::awaited_comparisons(view.ring(), reports, node, now_ms);
+    if awaited.is_empty() {
+        return Ok(());
+    }
+    let members: Vec<_> = awaited
+        .iter()
+        .map(|pending| pending.node.as_str())
+        .collect();
+    Err(ApiError::ComparisonPending {
+        node: node.clone(),
+        members: members.join(", "),
+    })
 }
 
 pub(super) fn settle(_: &v1::SettleRequest) -> Decoded {
@@ -264,7 +306,16 @@ pub(super) async fn ok_to_restart(
     }
     let reports = view.reports().unwrap_or(&no_reports);
     let answer = restart::assess_without(ring, reports, &requested, &unchecked, now_ms)?;
-    Ok(restart_response(answer, admin.freshness_now(true)))
+    let comparisons: BTreeMap<_, _> = answer
+        .awaiting_comparison
+        .iter()
+        .flat_map(|node| restart::awaited_comparisons(ring, reports, node, now_ms))
+        .map(|pending| (&pending.node, super::upgrade::comparison(&name, pending)))
+        .collect();
+    Ok(v1::OkToRestartResponse {
+        comparisons: comparisons.into_values().collect(),
+        ..restart_response(answer, admin.freshness_now(true))
+    })
 }
 
 fn restart_response(answer: Restart, freshness: v1::Freshness) -> v1::OkToRestartResponse {
@@ -295,6 +346,12 @@ fn restart_response(answer: Restart, freshness: v1::Freshness) -> v1::OkToRestar
         moving: answer.moving.into_iter().map(handing_over).collect(),
         catching_up: answer.catching_up.into_iter().map(Into::into).collect(),
         disk_full: answer.disk_full.into_iter().map(Into::into).collect(),
+        awaiting_comparison: answer
+            .awaiting_comparison
+            .into_iter()
+            .map(Into::into)
+            .collect(),
+        comparisons: Vec::new(),
         freshness: Some(freshness),
         together: answer.together,
         batches: answer.batches.into_iter().map(batch).collect(),

@@ -1,11 +1,11 @@
 //! Rolling upgrades: which versions run, and raising the feature level.
 
-use annulus_membership::{Command, Outcome, audit::Verdict};
+use annulus_membership::{Command, Outcome, audit::Verdict, reports::PendingComparison};
 use annulus_proto::v1::{
     self,
     upgrade_status::{Agent, Server},
 };
-use annulus_ring::FeatureLevel;
+use annulus_ring::{FeatureLevel, RingName};
 use annulus_security::Caller;
 
 use super::{Admin, audit, reconnect::await_members};
@@ -56,6 +56,9 @@ pub(super) async fn status(
 
 /// Hides the nodes of other rings, but not the fact that they block the upgrade.
 fn visible_to(caller: &Caller, mut status: v1::UpgradeStatus) -> v1::UpgradeStatus {
+    status
+        .comparisons
+        .retain(|pending| caller.covers(&pending.ring));
     let blockers = status.blockers.len();
     for agent in status
         .agents
@@ -185,6 +188,33 @@ async fn survey(context: &Context) -> v1::UpgradeStatus {
         servers,
         agents,
         blockers,
+        comparisons: comparisons(context),
+    }
+}
+
+/// The members of all rings that have yet to compare their replicas.
+fn comparisons(context: &Context) -> Vec<v1::PendingComparison> {
+    context.read_state(|state| {
+        let mut messages = Vec::new();
+        // A server that has just stopped leading knows of no member that has passed.
+        let no_reports = annulus_membership::Reports::default();
+        for (name, ring) in &state.rings {
+            let pending = context.streams.while_leading(name, |reports| {
+                let reports = reports.unwrap_or(&no_reports);
+                reports.pending_comparisons(ring, state.feature_level)
+            });
+            messages.extend(pending.iter().map(|member| comparison(name, member)));
+        }
+        messages
+    })
+}
+
+pub(super) fn comparison(ring: &RingName, pending: &PendingComparison) -> v1::PendingComparison {
+    v1::PendingComparison {
+        ring: ring.to_string(),
+        node: pending.node.to_string(),
+        slots_left: pending.slots_left,
+        connected: pending.is_connected,
     }
 }
 

@@ -9,7 +9,7 @@ use crate::{
     health::{Fault, Purpose},
     model::{Rejection, RingState, external::Move},
     reports::{
-        Reports,
+        PendingComparison, Reports,
         gaps::{self, Gap, RingGaps},
     },
 };
@@ -86,8 +86,57 @@ pub fn assess_without(
         }
     }
     add_keys_at_risk(ring, reports, requested, &mut answer);
+    for node in ring.members.keys() {
+        if (requested.is_empty() || requested.contains(node))
+            && !awaited_comparisons(ring, reports, node, now_ms).is_empty()
+        {
+            answer.awaiting_comparison.push(node.clone());
+            exclude(&mut answer, node);
+        }
+    }
     answer.batches.retain(|batch| !batch.is_empty());
     Ok(answer)
+}
+
+/// The members that must compare their replicas after an upgrade before `node` gives up its slots, because it may have
+/// served records that they lack. O(slots x rf) while any member compares.
+///
+/// A node that is faulty, or that those members cannot reach, waits for none, because they may need its restart.
+#[must_use]
+pub fn awaited_comparisons<'a>(
+    ring: &RingState,
+    reports: &'a Reports,
+    node: &NodeId,
+    now_ms: u64,
+) -> Vec<&'a PendingComparison> {
+    let is_at_risk = reports.is_comparing() && up(ring, reports, now_ms)(node);
+    let Some(own) = ring.handle(node).filter(|_| is_at_risk) else {
+        return Vec::new();
+    };
+    let mut replicas = BTreeSet::new();
+    for slot in ring.owned_by(own) {
+        replicas.extend(ring.sets(slot).write_set().iter().copied());
+    }
+    replicas.remove(&own);
+    let is_replica = |pending: &&PendingComparison| {
+        ring.handle(&pending.node)
+            .is_some_and(|handle| replicas.contains(&handle))
+    };
+    let awaited: Vec<_> = reports
+        .comparison
+        .running
+        .iter()
+        .filter(is_replica)
+        .collect();
+    let is_cut_off = |pending: &&PendingComparison| {
+        reports
+            .node(&pending.node)
+            .is_some_and(|report| report.cut_off.contains(node))
+    };
+    match awaited.iter().any(is_cut_off) {
+        true => Vec::new(),
+        false => awaited,
+    }
 }
 
 /// Answers from the availability that operators have recorded, the movers' probes and the moves.

@@ -43,6 +43,8 @@ pub struct Directive {
     pub service_instance: Option<String>,
     /// Whether the balancer needs the sizes of its slots.
     pub samples_sizes: bool,
+    /// See [`Reports::is_compared`].
+    pub is_ring_compared: bool,
 }
 
 /// One node's part in a running batch.
@@ -130,6 +132,7 @@ pub fn directive(
         verify: own.map_or(&[][..], |own| assignments.verify(own)).to_vec(),
         permits: assignments.permits(node).to_vec(),
         paused: ring.paused.is_some(),
+        is_ring_compared: reports.is_compared(ring),
         samples_sizes: ring.balances_by_copying() && ring.balance.settings.mode != Mode::Off,
     }
 }

@@ -88,6 +88,7 @@ impl Reports {
         );
         self.repairs = repairs;
         self.foreign_keys.see(ring);
+        self.see_comparisons(ring, state.feature_level);
         self.stored_keys
             .retain(|node, _| ring.registered(node).is_some());
         self.refresh_faults(ring, now_ms);

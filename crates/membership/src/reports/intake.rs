@@ -71,6 +71,7 @@ impl Reports {
         if report.stalled_ms.is_some() {
             self.last_stall_ms.insert(node.clone(), now_ms);
         }
+        known.comparison = report.comparison;
         known.service = report.service;
         known.stopping_ms = known.stopping_ms.or(report.stopping_ms);
         known.store_outlives_agent = report.store_outlives_agent;

@@ -7,6 +7,7 @@
 pub(crate) mod assignments;
 pub(crate) mod backlog;
 pub(crate) mod batches;
+mod comparison;
 pub(crate) mod derived;
 mod foreign_keys;
 pub(crate) mod gaps;
@@ -41,6 +42,7 @@ use self::{
     history::{DownRecord, Restarts},
 };
 pub use self::{
+    comparison::{Comparison, PendingComparison},
     gaps::Gaps,
     movers::Movers,
     node::{
@@ -119,6 +121,7 @@ pub struct Reports {
     pub(crate) aborts_for_drops: bool,
     pub(crate) warm_up: warm_up::Attempts,
     pub(crate) repairs: repairs::Repairs,
+    pub(crate) comparison: comparison::RingComparison,
     /// The last known number of keys in each node's store.
     pub(crate) stored_keys: BTreeMap<NodeId, u64>,
     pub(crate) foreign_keys: foreign_keys::ForeignKeys,

@@ -9,7 +9,7 @@ use annulus_ring::{Epoch, Incarnation, NodeId, Position, SessionId, Slot};
 
 use crate::model::{BatchId, NodeEvidence, refill::Loss};
 
-use super::WarmUpLoss;
+use super::{Comparison, WarmUpLoss};
 
 /// Everything that one node has reported on its latest control stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -107,6 +107,8 @@ pub struct NodeReport {
     pub may_exit: bool,
     /// On an exclusive ring: what its sidecar knows about the service.
     pub service: ServiceReport,
+    /// Its progress in the comparison after an upgrade. `None` for older agents.
+    pub comparison: Option<Comparison>,
 }
 
 /// A restart or purge of a cache node's store.
@@ -279,6 +281,8 @@ pub struct Report {
     pub service: ServiceReport,
     /// See [`NodeReport::catching_up`].
     pub catching_up: u32,
+    /// See [`NodeReport::comparison`].
+    pub comparison: Option<Comparison>,
 }
 
 /// An update for one replica. Each field that is set updates the leader's [`ReplicaProgress`].
@@ -373,6 +377,7 @@ impl NodeReport {
             stopping_ms: self.stopping_ms,
             store_outlives_agent: self.store_outlives_agent,
             needs_copies: self.needs_copies,
+            comparison: self.comparison,
             failing: std::mem::take(&mut self.failing),
             ..Self::default()
         };

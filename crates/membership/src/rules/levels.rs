@@ -45,6 +45,8 @@ pub enum Feature {
     ReplicatedStores,
     /// A request ID is bound to its first request.
     RequestDigests,
+    /// No `kv` owner revives records, so one comparison of a durable ring's replicas removes those that remain.
+    FinalComparison,
 }
 
 impl Feature {
@@ -58,6 +60,7 @@ impl Feature {
             Self::BalanceMeasures | Self::ExternalRings => 5,
             Self::ReplicatedStores => 6,
             Self::RequestDigests => 8,
+            Self::FinalComparison => 9,
         })
     }
 

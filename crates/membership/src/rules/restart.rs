@@ -26,6 +26,8 @@ pub struct Restart {
     pub disk_full: Vec<NodeId>,
     /// The requested members of a cache that may have keys which another replica lacks.
     pub keys_at_risk: Vec<KeysAtRisk>,
+    /// The members that cannot be stopped before others have compared their replicas after an upgrade.
+    pub awaiting_comparison: Vec<NodeId>,
 }
 
 /// A cache node whose restart can lose keys.

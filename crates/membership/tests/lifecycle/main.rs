@@ -16,6 +16,7 @@ mod cache_balance;
 mod cache_copies;
 mod cache_drops;
 mod cache_faults;
+mod comparison;
 mod contained;
 mod conversion;
 mod exclusive;

@@ -23,7 +23,7 @@ const SIX: [&str; 6] = ["a1", "b1", "c1", "a2", "b2", "c2"];
 const AWAY_MS: u64 = 120_000;
 
 /// A ring whose nodes are in the zones that their names begin with.
-fn ring_of(level: FeatureLevel, config: RingConfig, nodes: &[&str]) -> World {
+pub(super) fn ring_of(level: FeatureLevel, config: RingConfig, nodes: &[&str]) -> World {
     let mut world = World::at_level(level, config);
     nodes
         .iter()
@@ -44,7 +44,7 @@ pub(super) fn directive_of(world: &mut World, node: &str) -> annulus_membership:
 }
 
 /// Has the nodes ask to stop, waits until each may, and stops them. Returns the leader's commands.
-fn stop(world: &mut World, nodes: &[&str]) -> Vec<RingCommand> {
+pub(super) fn stop(world: &mut World, nodes: &[&str]) -> Vec<RingCommand> {
     let mut commands = Vec::new();
     for _ in 0..40 {
         commands.extend(run(world, 250, |node, report| {
@@ -58,7 +58,7 @@ fn stop(world: &mut World, nodes: &[&str]) -> Vec<RingCommand> {
     panic!("{nodes:?} may never exit");
 }
 
-fn start(world: &mut World, node: &str) {
+pub(super) fn start(world: &mut World, node: &str) {
     world.silent.remove(&id(node));
     world.link(&id(node)).unwrap();
 }

@@ -36,6 +36,9 @@ pub(super) fn next_step(
     {
         return None;
     }
+    if reports.is_comparing() {
+        return None;
+    }
     if reports.loads.is_due && ring.batches.is_empty() {
         return start_round(ring, reports);
     }

@@ -24,6 +24,7 @@ pub(super) fn rebalance(
         || ring.capabilities().switches_by_batch
         || ring.paused.is_some()
         || ring.conversion.is_some()
+        || reports.is_comparing()
         || ring.transition.as_ref().is_some_and(soaks)
         || reports.has_tidied(ring, Tidied::Meanwhile)
         || !ring.batches.is_empty()

@@ -24,6 +24,7 @@ pub(super) fn tidy(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Opti
     }
     match complete_replica_sets(ring) {
         Some(start) => ring.batches.is_empty().then_some(start),
+        None if reports.is_comparing() => None,
         None => {
             let batches = rebalance_owners(ring, reports, now_ms);
             repair::balance(ring, reports, batches)
