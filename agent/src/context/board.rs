@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_proto::v1::{MoveReport, RepartitionProgress, ServiceReport};
+use annulus_proto::v1::{MoveReport, RepartitionProgress, ReplicaComparison, ServiceReport};
 use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -84,6 +84,7 @@ pub(crate) struct Summary {
     pub hits: Option<(SessionId, u16)>,
     pub repartition: Option<RepartitionProgress>,
     pub service: Option<ServiceReport>,
+    pub comparison: Option<ReplicaComparison>,
 }
 
 #[derive(Debug, Default)]
@@ -300,6 +301,11 @@ impl Board {
 
     pub(crate) fn behind_count(&self) -> u32 {
         self.state.lock().summary.behind
+    }
+
+    /// Records progress in the comparison after an upgrade.
+    pub(crate) fn comparison(&self, progress: ReplicaComparison) {
+        self.set(Some(progress), |summary| &mut summary.comparison);
     }
 
     /// Records the owners that this node cannot reach directly.

@@ -353,6 +353,7 @@ impl TryFrom<v1::Directive> for Directive {
             service_instance: message.service_instance,
             samples_sizes: message.samples_sizes,
             feature_level: message.feature_level,
+            is_ring_compared: message.ring_compared,
             accepted_loss: message.accepted_loss.into_iter().map(Slot).collect(),
             dead: (message.dead.into_iter())
                 .filter_map(|handle| u16::try_from(handle).ok().map(Handle))
@@ -459,6 +460,7 @@ impl From<ReportData> for v1::Report {
         Self {
             adopted_epoch: summary.adopted.0,
             repartition: summary.repartition,
+            comparison: summary.comparison,
             slots: own.chain(source).collect(),
             sealed: sealed.next(),
             more_sealed: sealed.collect(),

@@ -59,9 +59,13 @@ pub(crate) struct Marks {
     /// Whether a mark has shown that this cache's directory was restored, and its store has yet to be emptied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_restored_cache: bool,
-    /// The feature level at which each replica has matched its owner's after an upgrade, or 0.
-    #[serde(default)]
-    pub compared_at_level: u32,
+    /// Whether each replica has matched its owner's since 0.7.0 or earlier last ran on this directory. Those releases
+    /// drop the field when they save the marks, so a second upgrade compares again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_compared_replicas: bool,
+    /// Whether a leader has said that every member has done so since the last such release left the cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_ring_compared: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     used_view: Option<UsedView>,
 }

@@ -59,6 +59,8 @@ pub(crate) struct Directive {
     pub feature_level: u32,
     /// The slots whose loss an operator has accepted, on a ring with hash tags.
     pub accepted_loss: Vec<Slot>,
+    /// Whether every member has compared its replicas since the upgrade was finalized.
+    pub is_ring_compared: bool,
 }
 
 impl Directive {

@@ -33,6 +33,7 @@ pub struct Reported {
     pub fenced: Option<u64>,
     pub succeeded: Option<v1::Succeeded>,
     pub behind: u32,
+    pub comparison: Option<v1::ReplicaComparison>,
     pub free_bytes: u64,
     pub problem: Option<v1::Problem>,
     pub store_reset: Option<v1::StoreReset>,
@@ -438,6 +439,7 @@ impl Leader {
             known.fenced = report.fenced_wave;
             known.succeeded = report.succeeded;
             known.behind = report.behind_ranges;
+            known.comparison = report.comparison;
             known.free_bytes = report.free_bytes;
             known.problem = report.problem;
             known.store_reset = report.store_reset;
