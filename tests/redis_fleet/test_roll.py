@@ -14,7 +14,7 @@ KEEP = "--keep-on-restart"
 LOSSY = "--keep-entries=false"
 RESTARTS = "restarting pod/n1\nevery pod is up to date and ready\n"
 REFUSES, WAITS = "not restarting pod/n1", "waiting to restart pod/n1"
-WARNS = "warning: restarting pod/n1 can lose Redis entries"
+WARNS = "warning: restarting pod/n1 can lose entries"
 
 
 def roll(

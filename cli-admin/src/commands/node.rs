@@ -284,7 +284,7 @@ pub struct MaintainArgs {
     /// End the maintenance
     #[arg(long)]
     pub end: bool,
-    /// Allow slots to fall below their quorums, and a cache to lose keys that other replicas lack
+    /// Allow slots to fall below their quorums, and the loss of keys that other replicas lack
     #[arg(long, conflicts_with = "end")]
     pub accept: bool,
     /// Wait until the node has handed over its slots and can be stopped

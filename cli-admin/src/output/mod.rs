@@ -1,6 +1,7 @@
 //! Tables, JSON, progress and hints that several commands share.
 
 pub mod changes;
+pub(crate) mod comparisons;
 mod conditions;
 mod convert;
 pub(crate) mod labels;

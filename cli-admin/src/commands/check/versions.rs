@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use annulus_client::AdminError;
-use annulus_proto::v1::UpgradeStatus;
+use annulus_proto::v1::{UpgradeStatus, upgrade_status::Agent};
 use annulus_ring::RingName;
 
 use super::report::Check;
+use crate::output::comparisons::PendingComparison;
 
 pub const NAME: &str = "versions";
 
@@ -51,6 +52,34 @@ pub fn check(status: Result<UpgradeStatus, AdminError>, only: Option<&RingName>)
             },
         );
     }
+    let mut rings = BTreeMap::<String, Vec<_>>::new();
+    for pending in status.comparisons {
+        if only.is_none_or(|ring| pending.ring == ring.as_str()) {
+            rings.entry(pending.ring.clone()).or_default().push(pending);
+        }
+    }
+    for (ring, members) in rings {
+        // A new leader lists every member of any ring, until one of them connects.
+        let is_connected = |agent: &Agent| agent.ring == ring && agent.build.is_some();
+        let has_not_reported = |agent: &Agent| {
+            members
+                .iter()
+                .any(|pending| pending.node == agent.node && !pending.connected)
+        };
+        if status
+            .agents
+            .iter()
+            .any(|agent| is_connected(agent) && !has_not_reported(agent))
+        {
+            let members = PendingComparison::summary(&PendingComparison::all(members));
+            check.warn(
+                "comparison_pending",
+                Some(&ring),
+                format!("these members have yet to compare their replicas after the upgrade: {members}"),
+                "ask `annulus node ok-to-restart` before you stop a node, and start any member that is down",
+            );
+        }
+    }
     check
 }
 
@@ -83,6 +112,24 @@ mod tests {
             let check = check(Ok(status), None);
             assert_eq!(check.codes(), expected);
             assert!(check.summary.contains(" process(es) on 2"));
+        }
+    }
+
+    #[test]
+    fn check_reports_a_pending_comparison_once_a_member_has_reported() {
+        for (connected, expected) in [(true, &["comparison_pending"][..]), (false, &[])] {
+            let status = UpgradeStatus {
+                agents: vec![Agent {
+                    build: Some(Build::default()),
+                    ..Agent::default()
+                }],
+                comparisons: vec![annulus_proto::v1::PendingComparison {
+                    connected,
+                    ..Default::default()
+                }],
+                ..UpgradeStatus::default()
+            };
+            assert_eq!(check(Ok(status), None).codes(), expected);
         }
     }
 }

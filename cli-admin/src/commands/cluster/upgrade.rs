@@ -1,24 +1,41 @@
 //! `annulus cluster upgrade`.
 
-use std::io::{self, Write};
+use std::{
+    io::{self, Write},
+    time::{Duration, Instant},
+};
 
+use annulus_client::AdminClient;
 use annulus_proto::v1;
 use clap::Subcommand;
 use serde::Serialize;
 
 use crate::{
-    exit::Result,
-    input::Global,
-    output::render::{self, Render, Wide},
+    exit::{Failure, Result},
+    input::{Global, values::parse_duration},
+    output::{
+        comparisons::PendingComparison,
+        progress,
+        render::{self, Render, Wide},
+    },
 };
+
+/// The range of the delay between two looks at the comparisons. Each look calls every server.
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// The shortest time between two lines of progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// `annulus cluster upgrade ..`.
 #[derive(Debug, Subcommand)]
 pub enum UpgradeCommand {
     /// Show the feature level and the version of each server and agent
     Status,
-    /// Raise the feature level; this rules out a downgrade
-    Finalize,
+    /// Raise the feature level, which rules out a downgrade, and wait for replicas to be compared
+    Finalize {
+        /// Exit with code 5 after this long; the comparison continues
+        #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "30m")]
+        max_wait: Duration,
+    },
 }
 
 /// Runs `annulus cluster upgrade ..`.
@@ -29,14 +46,62 @@ pub async fn run(global: &Global, command: UpgradeCommand) -> Result {
             let status = admin.upgrade_status().await?;
             render::print(global.output, &Status::from(status))
         }
-        UpgradeCommand::Finalize => {
+        UpgradeCommand::Finalize { max_wait } => {
             let response = admin.finalize_upgrade().await?;
             let finalized = Finalized {
                 feature_level: response.feature_level,
                 previous_level: response.previous_level,
             };
+            await_comparisons(global, &admin, finalized.feature_level, max_wait).await?;
             render::print(global.output, &finalized)
         }
+    }
+}
+
+/// Waits until every member of a durable ring has compared its replicas at `level`.
+async fn await_comparisons(
+    global: &Global,
+    admin: &AdminClient,
+    level: u32,
+    max_wait: Duration,
+) -> Result {
+    let unfinished = |reason: String| {
+        Failure::unknown(
+            format!("the cluster is at feature level {level}, but {reason}"),
+            "restart no node of a durable ring yet, and run `annulus cluster upgrade finalize` to wait again. The \
+             comparison needs every member, and waits for a running move to switch",
+        )
+    };
+    let (started, mut delay) = (Instant::now(), POLL_INTERVAL.0);
+    let mut printed: Option<(Instant, String)> = None;
+    loop {
+        let status = admin.upgrade_status().await.map_err(|error| {
+            unfinished(format!(
+                "the progress of the comparison is unknown: {error}"
+            ))
+        })?;
+        // A leader that has yet to apply the level lists only the earlier comparisons.
+        if status.comparisons.is_empty() && status.feature_level >= level {
+            return Ok(());
+        }
+        let members = PendingComparison::summary(&PendingComparison::all(status.comparisons));
+        let time_left = max_wait.saturating_sub(started.elapsed());
+        if time_left.is_zero() {
+            return Err(unfinished(format!(
+                "these members have not compared their replicas within --max-wait: {members}"
+            )));
+        }
+        let is_due =
+            |(at, last): &(Instant, String)| at.elapsed() >= PROGRESS_INTERVAL && *last != members;
+        if !members.is_empty() && printed.as_ref().is_none_or(is_due) {
+            let line = format!(
+                "at feature level {level}, waiting for members to compare their replicas: {members}"
+            );
+            progress::print_accepted(global, &line, &[]);
+            printed = Some((Instant::now(), members));
+        }
+        tokio::time::sleep(delay.min(time_left)).await;
+        delay = (delay * 2).min(POLL_INTERVAL.1);
     }
 }
 
@@ -64,6 +129,7 @@ struct Status {
     servers: Vec<Server>,
     agents: Vec<Agent>,
     blockers: Vec<String>,
+    comparisons: Vec<PendingComparison>,
 }
 
 #[derive(Serialize)]
@@ -134,6 +200,7 @@ impl From<v1::UpgradeStatus> for Status {
             servers: servers.collect(),
             agents: agents.collect(),
             blockers: status.blockers,
+            comparisons: PendingComparison::all(status.comparisons),
         }
     }
 }
@@ -165,11 +232,23 @@ impl Render for Status {
                 writeln!(out, "WARNING: server {} has diverged: {reason}", server.id)?;
             }
         }
+        if !self.comparisons.is_empty() {
+            writeln!(out, "members that have yet to compare their replicas:")?;
+            for member in &self.comparisons {
+                writeln!(out, "  {member}")?;
+            }
+        }
         if target == self.feature_level {
             for problem in &self.blockers {
                 writeln!(out, "WARNING: {problem}")?;
             }
-            writeln!(out, "nothing to finalize")
+            match self.comparisons.is_empty() {
+                true => writeln!(out, "nothing to finalize"),
+                false => writeln!(
+                    out,
+                    "to wait for them, run `annulus cluster upgrade finalize`"
+                ),
+            }
         } else if self.blockers.is_empty() {
             writeln!(
                 out,

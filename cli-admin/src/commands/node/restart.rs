@@ -13,6 +13,7 @@ use crate::{
     exit::{Failure, Result},
     input::Global,
     output::{
+        comparisons::PendingComparison,
         render::{self, Render},
         views::RingView,
     },
@@ -38,6 +39,11 @@ struct Answer {
     /// Cache nodes that may have keys which another replica lacks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     keys_at_risk: Vec<KeysAtRisk>,
+    /// Nodes that cannot be stopped before the members in `comparisons` have compared their replicas.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    awaiting_comparison: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    comparisons: Vec<PendingComparison>,
 }
 
 #[derive(Serialize)]
@@ -87,6 +93,8 @@ impl Answer {
         });
         Self {
             keys_at_risk: keys_at_risk.collect(),
+            awaiting_comparison: answer.awaiting_comparison,
+            comparisons: PendingComparison::all(answer.comparisons),
             handing_over: answer.handing_over.into_iter().map(with_slots).collect(),
             moving: answer.moving.into_iter().map(with_slots).collect(),
             catching_up: answer.catching_up,
@@ -203,6 +211,15 @@ impl Render for Answer {
                 "cannot stop {node}: a mover is working on {slots} of its slots"
             )?;
         }
+        for node in &self.awaiting_comparison {
+            writeln!(
+                out,
+                "cannot stop {node}: its replicas are being compared after the upgrade"
+            )?;
+        }
+        for member in &self.comparisons {
+            writeln!(out, "still comparing: {member}")?;
+        }
         if !self.blocked.is_empty() && !self.catching_up.is_empty() {
             writeln!(out, "still catching up: {}", self.catching_up.join(" "))?;
         }
@@ -253,6 +270,16 @@ pub async fn run(
             format!(
                 "run `annulus node maintain {ring} {node} --for 30m --wait`, which also holds back its next tasks"
             ),
+        ));
+    }
+    if !answer.awaiting_comparison.is_empty() {
+        return Err(Failure::refused(
+            format!(
+                "{} cannot be stopped before these members have compared their replicas: {}",
+                answer.awaiting_comparison.join(", "),
+                PendingComparison::summary(&answer.comparisons)
+            ),
+            "repeat this command; `annulus cluster upgrade status` shows their progress",
         ));
     }
     if !nodes.is_empty() && !answer.together {
