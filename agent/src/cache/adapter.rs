@@ -275,8 +275,8 @@ impl<C: CacheStore> RangeStore for C {
         Ok(())
     }
 
-    fn common_position(&self, _: Slot, _: Copy, watermark: Position) -> Position {
-        watermark
+    fn open_term(&self, _: Slot, _: Epoch) -> Result {
+        Ok(())
     }
 
     fn needs_purges(&self) -> bool {

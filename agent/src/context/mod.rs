@@ -19,9 +19,10 @@ use tonic::transport::Channel;
 
 use crate::{
     context::{
-        assignment::Assignment, board::Board, damage::Damage, faults::Faults, intake::Intake,
-        outage::Outage, reachability::Detours, read_back::ReadBacks, restart::Restart,
-        space::DiskSpace, suspect::SuspectReplicas, telemetry::Telemetry, throttle::Throttles,
+        assignment::Assignment, board::Board, damage::Damage, faults::Faults, fetches::Fetches,
+        intake::Intake, outage::Outage, reachability::Detours, read_back::ReadBacks,
+        restart::Restart, space::DiskSpace, suspect::SuspectReplicas, telemetry::Telemetry,
+        throttle::Throttles,
     },
     guard::{EpochGuard, NodeView},
     identity::{IdentityFile, marks::MarkFile, view_log::ViewLog},
@@ -41,6 +42,7 @@ pub(crate) mod assignment;
 pub(crate) mod board;
 pub(crate) mod damage;
 mod faults;
+pub(crate) mod fetches;
 pub(crate) mod intake;
 pub(crate) mod outage;
 mod reachability;
@@ -126,6 +128,7 @@ pub(crate) struct Shared {
     /// Staging replicas that failed a shadow read or are damaged.
     pub suspects: SuspectReplicas,
     pub detours: Detours,
+    pub fetches: Fetches,
     /// The clocks of the nodes from which this one has copied values with deadlines.
     pub clocks: Mutex<BTreeMap<NodeId, Arc<Clock>>>,
     /// Set while this node takes part in a repartition.
@@ -196,6 +199,7 @@ impl Shared {
             numbering: SlotNumbering::default(),
             suspects: SuspectReplicas::default(),
             detours: Detours::default(),
+            fetches: Fetches::default(),
             intake: ArcSwapOption::empty(),
             catch_ups,
             config,

@@ -412,6 +412,11 @@ impl EpochGuard {
         !self.inner.trust.load().is_ring_compared
     }
 
+    /// Sets the opposite of [`Self::may_hold_revived_records`], for a store's own tests on a detached guard.
+    pub fn assume_compared(&self, is_compared: bool) {
+        self.change_trust(|trust| trust.is_ring_compared = is_compared);
+    }
+
     /// Fails if the node has restarted without a leader, and has not resumed the slot.
     fn check_resumed(&self, view: &NodeView, slot: Slot) -> Result<(), Refusal> {
         if self.inner.trust.load().takes_part(view, slot) {

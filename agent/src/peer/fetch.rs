@@ -14,7 +14,11 @@ use tonic::{Code, Response, Status, Streaming};
 use tracing::info;
 
 use crate::{
-    context::{Shared, space::Margin},
+    context::{
+        Shared,
+        fetches::{Permit, Supplier, Ticket},
+        space::Margin,
+    },
     guard::NodeView,
     peer::{
         CHUNK_BYTES, CHUNK_RECORDS, Chunks,
@@ -22,7 +26,7 @@ use crate::{
         merge::{End, Merge, Purpose},
         pages,
     },
-    store::{Copy, CopyCursor, DigestAt, Finish, Record, StoreError, Stray, Versions},
+    store::{Copy, CopyCursor, DigestAt, Finish, Record, StoreError, Stray, Versions, exchange},
 };
 
 /// Why a fetch failed. Every error can be retried, though some only under a newer view.
@@ -34,6 +38,8 @@ pub(crate) enum FetchError {
     OwnOwner { slot: Slot },
     #[error("the owner of slot {slot} changed; retrying with the new owner")]
     OwnerGone { slot: Slot },
+    #[error("slot {slot} is failing over; retrying afterward")]
+    FailingOver { slot: Slot },
     #[error(transparent)]
     Dial(#[from] annulus_client::DialError),
     #[error("{source_node} returned {code:?}: {message}")]
@@ -71,6 +77,7 @@ impl FetchError {
             // Records received before a connection broke are from the same term, so the copy can resume.
             Self::NoOwner { .. }
             | Self::OwnOwner { .. }
+            | Self::FailingOver { .. }
             | Self::Dial(_)
             | Self::Unreached { .. }
             | Self::Store(StoreError::NoSpace { .. }) => false,
@@ -146,9 +153,21 @@ pub(crate) struct Source {
     /// The source's zone, if it differs from this node's.
     pub other_zone: Option<Zone>,
     pub stamp: v1::PeerStamp,
+    /// Set for a fetch into a live replica.
+    ticket: Option<Ticket>,
 }
 
 impl Source {
+    /// Permission for one store call with this source's data. Move it into the call.
+    pub(crate) async fn permit(&self) -> Result<Option<Permit>, FetchError> {
+        let Some(ticket) = &self.ticket else {
+            return Ok(None);
+        };
+        let slot = ticket.slot();
+        let permit = ticket.permit().await;
+        permit.map(Some).ok_or(FetchError::FailingOver { slot })
+    }
+
     /// The ownership term that the source is expected to be in.
     pub(crate) fn term(&self) -> Epoch {
         Epoch(self.stamp.reign)
@@ -250,7 +269,28 @@ impl Shared {
             node: peer.node_id,
             other_zone: view.other_zone(owner),
             stamp: self.stamp(&view, slot),
+            ticket: None,
         })
+    }
+
+    /// As [`Self::source`], for a repair of this replica.
+    pub(crate) async fn repair_source(&self, slot: Slot, copy: Copy) -> Result<Source, FetchError> {
+        let mut source = self.source(slot)?;
+        if copy == Copy::Live {
+            // A replica that counts in a failover may be its successor. An old one needs the repair first.
+            let check = || {
+                let is_sealed = self.guard.view().seals.get(&slot) == Some(&source.term());
+                if is_sealed && self.guard.is_trusted(slot) {
+                    return Err(FetchError::FailingOver { slot });
+                }
+                Ok(())
+            };
+            check()?;
+            let ticket = self.fetches.join(slot, Supplier::Owner).await;
+            check()?;
+            source.ticket = Some(ticket);
+        }
+        Ok(source)
     }
 
     /// Runs a request to the slot's owner, and cancels it when the ownership term changes. A frozen owner
@@ -349,7 +389,9 @@ impl Shared {
         };
         let mut end = merge.run(stream, progress).await?;
         let (cut, _claim) = (end.cut, end.claim.take());
-        end.acknowledged = self.acknowledged_for_copy(slot, session, cut).await?;
+        if end.acknowledged.is_none() {
+            end.acknowledged = self.acknowledged_for_copy(slot, session, cut).await?;
+        }
         let finish = end.finish(slot, copy, true);
         let permits = (turn, self.restore_permit().await);
         self.store.finish(finish, permits).await?;
@@ -376,17 +418,13 @@ impl Shared {
         copy: Copy,
         from: Option<Position>,
     ) -> Result<Position, FetchError> {
-        let source = self.source(slot)?;
+        let source = self.repair_source(slot, copy).await?;
         self.space.check(Margin::Floor)?;
-        let mut start = from;
-        if copy == Copy::Live
-            && from.is_some_and(|held| held.seq == 0 && held.reign < source.term())
-        {
-            // A restored directory begins the terms that the view assigns to it although it lacks
-            // earlier writes. It never writes in them, so fetch from its previous watermark (the fork).
-            let own_fork = self.store.call(move |store| store.fork(slot)).await?;
-            start = own_fork.or(from);
-        }
+        let term = source.term();
+        let start = self
+            .store
+            .call(move |store| exchange::repair_start(store, slot, copy, from, term))
+            .await?;
         let stream = self.tail(&source, slot, copy, start).await?;
         let merge = Merge {
             shared: self,
@@ -400,16 +438,14 @@ impl Shared {
         if from.is_none_or(|held| held.reign < cut.reign) {
             // A write of the old term that is still on its way to the disk would escape the check.
             self.guard.drained(vec![slot], self.guard.view().seq).await;
-            // Only a replica in the fork's term can use it. An older one checks all its records.
-            let above = fork.filter(|fork| from.is_some_and(|held| held.reign == fork.reign));
-            let above = above.map(|fork| self.store.inner().common_position(slot, copy, fork));
+            let above = exchange::sift_start(&*self.store.inner(), slot, copy, from, fork);
             self.discard_divergent(&source, slot, copy, above, cut)
                 .await?;
         }
         // Advance the watermark last: a watermark in the new term promises that no earlier write is
         // missing and no divergent record remains.
         let finish = end.finish(slot, copy, false);
-        self.store.finish(finish, ()).await?;
+        self.store.finish(finish, source.permit().await?).await?;
         Ok(cut)
     }
 
@@ -457,25 +493,14 @@ impl Shared {
         Ok(header.collected.map(Into::into))
     }
 
-    /// Whether a record that only the owner and a copy hold can be on too few replicas.
-    fn doubts_copies(&self) -> bool {
-        let view = self.guard.view();
-        let quorums = view
-            .lookup
-            .as_ref()
-            .map(|lookup| lookup.snapshot().quorums());
-        self.guard.trust().is_durable
-            && quorums.is_some_and(|quorums| quorums.old.w.max(quorums.new.w) > 2)
-    }
-
-    /// The position above which a copy that ends at `cut` may hold unacknowledged writes, if that matters.
+    /// The position above which a copy that ends at `cut` may hold unacknowledged writes.
     pub(crate) async fn acknowledged_for_copy(
         self: &Arc<Self>,
         slot: Slot,
         session: SessionId,
         cut: Position,
     ) -> Result<Option<Position>, FetchError> {
-        if !self.doubts_copies() {
+        if !self.guard.repairs_replicas() {
             return Ok(None);
         }
         let header = Box::pin(self.header_of_owner(slot, session)).await?;
@@ -526,9 +551,11 @@ impl Shared {
             strays.extend(self.find_divergent(source, slot, copy, asked).await?);
         }
         if !strays.is_empty() {
-            let discard = self
-                .store
-                .call(move |store| store.give_up_through(slot, copy, strays, cut));
+            let permit = source.permit().await?;
+            let discard = self.store.call(move |store| {
+                let _permit = permit;
+                store.give_up_through(slot, copy, strays, cut)
+            });
             discard.await?;
         }
         Ok(())
@@ -548,9 +575,12 @@ impl Shared {
         while let Some(asked) = suspects.next_chunk(self, &interrupt).await? {
             let strays = self.find_divergent(source, slot, copy, asked).await?;
             if !strays.is_empty() {
-                self.store
-                    .call(move |store| store.give_up(slot, copy, strays))
-                    .await?;
+                let permit = source.permit().await?;
+                let discard = self.store.call(move |store| {
+                    let _permit = permit;
+                    store.give_up(slot, copy, strays)
+                });
+                discard.await?;
             }
         }
         Ok(())
@@ -614,6 +644,7 @@ impl Shared {
             endpoint: endpoint.clone(),
             other_zone: None,
             stamp: self.stamp(view, slot),
+            ticket: None,
         };
         let request = v1::FencedTailRequest {
             stamp: Some(source.stamp.clone()),
@@ -629,16 +660,22 @@ impl Shared {
         Ok((source, stream))
     }
 
-    /// As successor in a failover, merges the records above `from` of a replica that has sealed the slot.
+    /// As successor in a failover, merges the tail of a replica that has sealed the slot.
     pub(crate) async fn fenced_tail(
         self: &Arc<Self>,
         batch: u64,
         node: &NodeId,
         slot: Slot,
-        from: Option<Position>,
     ) -> Result<(), FetchError> {
+        let ticket = self.fetches.join(slot, Supplier::SealedReplicas).await;
+        let watermark = self.store.watermark(slot, Copy::Live).await?;
+        // This node already has every write up to its own watermark, unless it has lost some to damage.
+        let from = watermark
+            .held
+            .filter(|_| !self.damaged_slots().contains(&slot));
         let view = self.guard.view();
-        let (source, stream) = self.replica_tail(&view, batch, node, slot, from).await?;
+        let (mut source, stream) = self.replica_tail(&view, batch, node, slot, from).await?;
+        source.ticket = Some(ticket);
         let merge = Merge {
             shared: self,
             source: &source,
@@ -650,15 +687,10 @@ impl Shared {
         if let Some(floor) = collected.filter(|_| collected > from) {
             // After a full repair, the replica holds everything up to the floor.
             let finish = Finish {
-                slot,
-                copy: Copy::Live,
-                records: Vec::new(),
-                through: floor,
-                completes: false,
                 collected,
-                acknowledged: None,
+                ..Finish::new(slot, Copy::Live, floor)
             };
-            self.store.finish(finish, ()).await?;
+            self.store.finish(finish, source.permit().await?).await?;
         }
         Ok(())
     }

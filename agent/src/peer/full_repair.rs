@@ -9,7 +9,7 @@ use tracing::info;
 
 use super::unconfirmed::Unconfirmed;
 use crate::{
-    context::Shared,
+    context::{Shared, fetches::Permit},
     store::{Copy, Record, StoreError, Stray},
 };
 
@@ -46,12 +46,14 @@ impl FullRepair {
         mut self,
         shared: &Shared,
         records: Vec<Record>,
+        permit: Option<Permit>,
     ) -> Result<Self, StoreError> {
         let Some(newest) = self.unconfirmed.newest else {
             return Ok(self);
         };
         let (slot, copy, floor) = (self.slot, self.copy, self.floor);
         let compared = shared.store.call(move |store| {
+            let _permit = permit;
             let mut strays = Vec::new();
             for record in records {
                 self.unconfirmed.confirm(&record.key)?;

@@ -16,7 +16,7 @@ use crate::{
         Shared,
         space::{Claim, Margin},
     },
-    store::{Copy, CopyCursor, Finish, Record, StoreError},
+    store::{Copy, CopyCursor, Finish, Record, SealedTail, StoreError},
 };
 
 /// The most chunks in one store call, and the most that wait for the next. Clients' writes may queue
@@ -69,6 +69,7 @@ struct Arrived {
     records: Vec<Record>,
     bytes: usize,
     cursor: Option<CopyCursor>,
+    acknowledged: Option<Position>,
     memory: Option<OwnedSemaphorePermit>,
 }
 
@@ -91,7 +92,7 @@ impl Merge<'_> {
     ) -> Result<End, FetchError> {
         let (sender, arrived) = mpsc::channel(CHUNKS_PER_CALL);
         // If the stream breaks, the chunks that arrived before are still stored.
-        let receive = async { Ok::<_, StoreError>(self.receive(&mut stream, sender).await) };
+        let receive = async { Ok::<_, FetchError>(self.receive(&mut stream, sender).await) };
         let (received, ()) = try_join(receive, self.store_all(arrived, progress)).await?;
         let (mut end, full_repair) = received?;
         if let Some(full_repair) = full_repair {
@@ -142,13 +143,15 @@ impl Merge<'_> {
                 shared.throttles.take_in(zone, bytes).await;
             }
             let collected = chunk.collected.map(Position::from);
+            let acknowledged = chunk.acknowledged.map(Position::from);
             if let Purpose::Repair(from) | Purpose::Fenced(from) = purpose
                 && let Some(floor) = collected.filter(|_| collected > from && full_repair.is_none())
             {
                 full_repair = Some(FullRepair::begin(shared, slot, copy, floor).await?);
             }
             if let Some(running) = full_repair.take() {
-                full_repair = Some(running.compare(shared, records.clone()).await?);
+                let permit = source.permit().await?;
+                full_repair = Some(running.compare(shared, records.clone(), permit).await?);
             }
             let completes_copy = purpose == Purpose::Copy && cut.is_some();
             if !completes_copy && (cursor.is_some() || !records.is_empty()) {
@@ -161,6 +164,7 @@ impl Merge<'_> {
                     records: std::mem::take(&mut records),
                     bytes,
                     cursor,
+                    acknowledged,
                     memory,
                 };
                 // The receiver ends early only with an error, which also ends this future.
@@ -171,7 +175,7 @@ impl Merge<'_> {
                     cut,
                     fork: chunk.fork.map(Position::from),
                     collected,
-                    acknowledged: chunk.acknowledged.map(Position::from),
+                    acknowledged,
                     records,
                     claim: None,
                 };
@@ -184,7 +188,7 @@ impl Merge<'_> {
         self,
         mut arrived: mpsc::Receiver<Arrived>,
         progress: &mut Progress,
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), FetchError> {
         let mut waiting: Vec<Arrived> = Vec::new();
         while !waiting.is_empty() || arrived.recv_many(&mut waiting, CHUNKS_PER_CALL).await > 0 {
             // Claim chunk by chunk, so that a nearly full disk shortens the call instead of failing it.
@@ -192,7 +196,7 @@ impl Merge<'_> {
             for chunk in &waiting {
                 match self.claim(chunk.bytes).await {
                     Ok(claim) => claims.push(claim),
-                    Err(error) if claims.is_empty() => return Err(error),
+                    Err(error) if claims.is_empty() => return Err(error.into()),
                     Err(_) => break,
                 }
             }
@@ -209,9 +213,14 @@ impl Merge<'_> {
         chunks: Vec<Arrived>,
         claims: Vec<Option<Claim>>,
         progress: &mut Progress,
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), FetchError> {
         let (slot, copy) = (self.slot, self.copy);
         let (mut records, mut memory, mut bytes, mut cursor) = (Vec::new(), Vec::new(), 0, None);
+        let acknowledged = chunks
+            .iter()
+            .map(|chunk| chunk.acknowledged)
+            .min()
+            .flatten();
         for chunk in chunks {
             records.extend(chunk.records);
             memory.push(chunk.memory);
@@ -230,11 +239,17 @@ impl Merge<'_> {
             Purpose::Copy => self.shared.restore_permit().await,
             Purpose::Repair(_) | Purpose::Fenced(_) => None,
         };
+        let round = self.source.permit().await?;
+        let term = self.source.term();
+        let is_sealed = matches!(self.purpose, Purpose::Fenced(_)) && !self.shared.guard.is_cache();
         let stored = self.shared.store.call_for(copy, move |store| {
             // Moved here, because the call outlives a transfer that is canceled.
-            let _held = (memory, claims, permit);
+            let _held = (memory, claims, permit, round);
             match saved {
                 Some((session, cursor)) => store.merge_page(slot, session, records, cursor),
+                None if is_sealed => {
+                    store.merge_sealed(SealedTail::new(slot, term, records, acknowledged))
+                }
                 None => store.merge(slot, copy, records, None),
             }
         });

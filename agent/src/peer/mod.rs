@@ -22,7 +22,7 @@ use crate::{
     guard::{NodeView, Refusal, SourceStamp},
     peer::interrupt::Interrupt,
     store::{
-        Copy, DigestAt, RangeStore, Record, StoreError,
+        Copy, DigestAt, RangeStore, Record, StoreError, exchange,
         tree::{Leaves, MAX_DEPTH, RecordSummary},
     },
     types::simulated,
@@ -69,6 +69,16 @@ enum Extent {
     Part,
 }
 
+impl Shared {
+    /// Must precede every read of an owned slot by a peer, so that no record in doubt leaves at its old position. Blocks.
+    fn open_term(&self, store: &dyn RangeStore, slot: Slot, term: Epoch) -> Result<(), StoreError> {
+        if self.guard.is_cache() {
+            return Ok(());
+        }
+        store.open_term(slot, term)
+    }
+}
+
 impl PeerService {
     /// Admits a peer's read from this node as the slot's owner, waiting for the peer's epoch if needed.
     /// Returns the peer's ID and a guard that keeps the slots from being renumbered.
@@ -87,6 +97,10 @@ impl PeerService {
             // Lock the slot numbering only now, because admission may wait for an epoch that changes it.
             let held = self.shared.numbering.hold().await;
             if self.shared.guard.serves_reign(Slot(slot), source.reign) {
+                let (shared, term) = (self.shared.clone(), source.reign);
+                let open = move |store: &dyn RangeStore| shared.open_term(store, Slot(slot), term);
+                let opened = self.shared.store.call(open).await;
+                opened.map_err(|error| broken(&error))?;
                 return Ok((node, held));
             }
         }
@@ -155,14 +169,14 @@ impl PeerService {
         held: NumberingGuard,
         extent: Extent,
         copy: Option<StreamPermit>,
-        open: impl FnOnce(&dyn RangeStore) -> source::Opened + Send + 'static,
+        open: impl FnOnce(&dyn RangeStore) -> exchange::Opened + Send + 'static,
     ) -> Result<Response<Chunks>, Status> {
         let meter = self.meter(copy);
         self.answer(held, extent, move |store, out| {
             let (cut, header) = open(store)?;
             chunks::send_chunks(cut, |chunk: Vec<Record>, cut: Option<Position>| {
                 meter.pass(chunk.iter().map(Record::payload_bytes).sum());
-                out(header.chunk(chunk, cut))
+                out(source::chunk(header, chunk, cut))
             })
         })
         .await
@@ -403,7 +417,7 @@ impl peer_server::Peer for PeerService {
         }
         let (_, held) = self.admit_read(stamp, slot, session, true).await?;
         self.stream(held, Extent::Whole, Some(turn), move |store| {
-            source::whole(store, Slot(slot))
+            exchange::whole(store, Slot(slot))
         })
         .await
     }
@@ -501,7 +515,7 @@ impl peer_server::Peer for PeerService {
         let leaves = move |store: &dyn RangeStore| {
             // The caller will take this replica's side in every difference.
             shared.read_back(store, Subject::live(Slot(slot), SessionId(session)))?;
-            let (cut, header) = source::whole(store, Slot(slot))?;
+            let (cut, header) = exchange::whole(store, Slot(slot))?;
             Ok(v1::LeavesResponse {
                 sums: Leaves::of(interrupt.scan(cut.records), depth)?.to_bytes(),
                 cut: Some(cut.position.into()),

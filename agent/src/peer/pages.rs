@@ -79,9 +79,11 @@ impl Pages {
             let records = simulated::page_records(CHUNK_RECORDS);
             let page = store.read_page(slot, after.as_deref(), records, CHUNK_BYTES)?;
             // Read afterward, the floor covers every tombstone that the page left out.
-            Ok(page.map(|page| (page, store.collected(slot, Copy::Live))))
+            let collected = store.collected(slot, Copy::Live);
+            Ok(page.map(|page| (page, collected, store.acknowledged(slot))))
         });
-        let Some((page, collected)) = read.await.map_err(|error| broken(&error))? else {
+        let Some((page, collected, acknowledged)) = read.await.map_err(|error| broken(&error))?
+        else {
             return Ok(None);
         };
         let bytes: usize = page.records.iter().map(Record::payload_bytes).sum();
@@ -97,7 +99,7 @@ impl Pages {
             records: page.records.into_iter().map(message).collect(),
             cut: page.next.is_none().then(|| cut.into()),
             fork: None,
-            acknowledged: None,
+            acknowledged: acknowledged.map(Into::into),
             collected: collected.map(Into::into),
             cursor: page
                 .next

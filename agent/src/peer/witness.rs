@@ -10,11 +10,8 @@ use super::{CHUNK_BYTES, broken, interrupt::Interrupt, statement};
 use crate::{
     context::Shared,
     guard::SourceStamp,
-    store::{Copy, RangeStore, StoreError},
+    store::{RangeStore, StoreError, exchange},
 };
-
-/// How many of a replica's latest writes are searched before all the others.
-const RECENT_WRITES: u64 = 256;
 
 /// Handles one call. It works without a view, because all nodes may be starting at once.
 pub(super) async fn answer(
@@ -74,29 +71,7 @@ fn newest_above(
 ) -> Result<Option<v1::NewerRecord>, StoreError> {
     let (slot, term) = (Slot(owned.slot), Epoch(owned.term));
     let from = owned.held.map(Position::from);
-    let watermark = store.watermark(slot, Copy::Live)?;
-    if watermark.held <= from && !watermark.pending {
-        return Ok(None);
-    }
-    // Until a replica has caught up to the owner's term, its older records may be divergent ones.
-    let joined = watermark.held.is_some_and(|held| held.reign == term);
-    // The owner may lack a whole slot, whose scan would outlast the call's timeout. If any recent write
-    // qualifies, the newest one is among them.
-    let recent = (watermark.held)
-        .map(|held| Position::new(held.reign, held.seq.saturating_sub(RECENT_WRITES)))
-        .filter(|recent| Some(*recent) > from);
-    let mut newest = None;
-    for above in recent.map(Some).into_iter().chain([from]) {
-        for record in interrupt.scan(store.versions(slot, Copy::Live, above)?) {
-            let (key, version) = record?;
-            if version.reign == term || (joined && version.reign < term) {
-                newest = newest.max(Some((version, key)));
-            }
-        }
-        if newest.is_some() {
-            break;
-        }
-    }
+    let newest = exchange::newest_above(store, slot, term, from, |scan| interrupt.scan(scan))?;
     Ok(newest.map(|(version, key)| v1::NewerRecord {
         slot: slot.0,
         key,

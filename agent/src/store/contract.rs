@@ -30,6 +30,54 @@ pub struct Finish {
     pub acknowledged: Option<Position>,
 }
 
+impl Finish {
+    /// The end of a transfer whose records are all stored.
+    #[must_use]
+    pub fn new(slot: Slot, copy: Copy, through: Position) -> Self {
+        Self {
+            slot,
+            copy,
+            records: Vec::new(),
+            through,
+            completes: false,
+            collected: None,
+            acknowledged: None,
+        }
+    }
+}
+
+/// A part of a sealed replica's tail, which a successor collects in a failover; see [`RangeStore::merge_sealed`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct SealedTail {
+    /// The slot that fails over.
+    pub slot: Slot,
+    /// The ownership term that the source has sealed.
+    pub term: Epoch,
+    /// The source's records, in any order.
+    pub records: Vec<Record>,
+    /// The source's [`RangeStore::acknowledged`] position. Its records up to there are settled.
+    pub acknowledged: Option<Position>,
+}
+
+impl SealedTail {
+    /// Creates a part, for a store's own tests.
+    #[must_use]
+    pub fn new(
+        slot: Slot,
+        term: Epoch,
+        records: Vec<Record>,
+        acknowledged: Option<Position>,
+    ) -> Self {
+        Self {
+            slot,
+            term,
+            records,
+            acknowledged,
+        }
+    }
+}
+
 /// Receives the result of [`RangeStore::finish`], on any thread. Does not block.
 pub type Finished = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
@@ -101,6 +149,22 @@ pub trait RangeStore: Send + Sync + 'static {
         through: Option<Position>,
     ) -> Result<(), StoreError>;
 
+    /// As [`RangeStore::merge`] into the live replica, for a successor. Each new record is in doubt, whatever its
+    /// position, unless the source calls it settled. The default ignores that, so a lagging successor rewrites more.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`], and [`StoreError::NotThere`] if the replica has begun a later term. A store should
+    /// check that atomically, because the call can outlive its failover.
+    fn merge_sealed(&self, tail: SealedTail) -> Result<(), StoreError> {
+        let slot = tail.slot;
+        let held = self.watermark(slot, Copy::Live)?.held;
+        if held.is_some_and(|held| held.reign > tail.term) {
+            let asked = Position::new(tail.term, 0);
+            return Err(StoreError::NotThere { slot, asked, held });
+        }
+        self.merge(slot, Copy::Live, tail.records, None)
+    }
+
     /// Marks a staging replica as complete: every write up to `cut` has been merged. The watermark rises
     /// to `cut` if it is lower, and then advances as in [`RangeStore::merge`].
     ///
@@ -168,8 +232,8 @@ pub trait RangeStore: Send + Sync + 'static {
     /// the term.
     ///
     /// A watermark that is absent or in an older term becomes (term, 0), and its previous value is kept
-    /// for [`RangeStore::fork`]. If this node is the owner, its next write gets (term, 1). A watermark in
-    /// the same or a newer term is left unchanged.
+    /// for [`RangeStore::fork`]. A watermark in the same or a newer term is left unchanged. No record may change,
+    /// because the agent does not know yet whether the directory was restored from a backup.
     ///
     /// This call need not be durable until the term's first write is. Nothing was acknowledged in the
     /// term before that, and the agent repeats the call after a crash. The slots accept no writes until
@@ -178,6 +242,19 @@ pub trait RangeStore: Send + Sync + 'static {
     /// # Errors
     /// [`StoreError::Missing`].
     fn begin_reign(&self, slots: &[(Slot, Epoch)]) -> Result<(), StoreError>;
+
+    /// Writes each record of an earlier term that is *in doubt* again, with the same value or tombstone, at the next
+    /// position of `term`, which this node owns and has begun. A record is in doubt unless the store knows that it is
+    /// acknowledged. At its old position, it could be served and then lost in the next failover.
+    ///
+    /// On a durable ring, the agent calls this before each read by a peer, so it must be cheap once it has succeeded.
+    /// **The store must call it too, before it serves or replicates anything of the slot in a term,** and then treat the
+    /// new records as unacknowledged writes. It may take several commits. A cache does nothing.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`], [`StoreError::Damaged`], [`StoreError::NoSpace`], and [`StoreError::NotThere`] if the
+    /// watermark is in another term. The slot then stays closed, but must still answer [`RangeStore::tail`].
+    fn open_term(&self, slot: Slot, term: Epoch) -> Result<(), StoreError>;
 
     /// Makes the session's staging replicas live. A slot with only a live replica is already promoted.
     ///
@@ -231,15 +308,15 @@ pub trait RangeStore: Send + Sync + 'static {
     /// The position up to which a peer with this `watermark` is sure to hold all of this replica's records.
     /// It must not block, or be above `watermark`. Tails begin there.
     ///
-    /// It is lower if the replica has kept or received a former owner's unacknowledged records, which the
-    /// owner of the watermark's term may never have had. That can be so if the replica's own watermark was
-    /// never in that term, or if it has stored a record of an older term than its watermark's.
-    /// [`Position::default`] is always safe, and costs a transfer of the whole slot.
-    fn common_position(&self, slot: Slot, copy: Copy, watermark: Position) -> Position;
+    /// Only a store that has run without [`RangeStore::open_term`] needs a lower one than the default, and only while
+    /// [`EpochGuard::may_hold_revived_records`](crate::EpochGuard::may_hold_revived_records).
+    fn common_position(&self, _slot: Slot, _copy: Copy, watermark: Position) -> Position {
+        watermark
+    }
 
-    /// The position up to which this owner knows that a write quorum has its live replica's records. Replicas
-    /// receive it as [`Finish::acknowledged`]. With `None`, a new owner must doubt every record that it has
-    /// copied. Must not block.
+    /// The position up to which the live replica's records are *settled*: known to be acknowledged. Peers
+    /// receive it as [`Finish::acknowledged`] and [`SealedTail::acknowledged`]. With `None`, a new owner must
+    /// doubt every record that it has fetched. Must not block.
     fn acknowledged(&self, _slot: Slot) -> Option<Position> {
         None
     }

@@ -20,6 +20,8 @@ pub mod conformance;
 mod contract;
 pub mod digest;
 mod error;
+#[doc(hidden)]
+pub mod exchange;
 mod health;
 mod key_hash;
 mod page;
@@ -31,7 +33,7 @@ pub(crate) mod tree;
 mod usage;
 
 pub use clock::{Clock, DeadlineTranslator};
-pub use contract::{Finish, Finished, RangeStore, WarmUp};
+pub use contract::{Finish, Finished, RangeStore, SealedTail, WarmUp};
 pub use error::StoreError;
 pub use health::Health;
 pub use key_hash::KeyHash;

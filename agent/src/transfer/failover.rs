@@ -8,9 +8,7 @@ use annulus_util::Backoff;
 use futures::StreamExt;
 use tracing::{debug, warn};
 
-use crate::{
-    context::Shared, peer::fetch::FetchError, store::Copy, types::directive::HandoverBatch,
-};
+use crate::{context::Shared, types::directive::HandoverBatch};
 
 /// How many tails are fetched at once.
 const AT_ONCE: usize = 128;
@@ -52,22 +50,8 @@ pub(super) async fn succeed(shared: Arc<Shared>, batch: HandoverBatch) {
 
 async fn store_tail(shared: &Arc<Shared>, batch: u64, node: &NodeId, slot: Slot) {
     let mut pauses = Backoff::new(RETRY.0, RETRY.1);
-    while let Err(error) = try_store_tail(shared, batch, node, slot).await {
+    while let Err(error) = shared.fenced_tail(batch, node, slot).await {
         warn!(%error, %slot, %node, "cannot fetch latest writes, retrying");
         tokio::time::sleep(pauses.next_delay()).await;
     }
-}
-
-async fn try_store_tail(
-    shared: &Arc<Shared>,
-    batch: u64,
-    node: &NodeId,
-    slot: Slot,
-) -> Result<(), FetchError> {
-    let watermark = shared.store.watermark(slot, Copy::Live).await?;
-    // This node already has every write up to its own watermark, unless it has lost some to damage.
-    let from = watermark
-        .held
-        .filter(|_| !shared.damaged_slots().contains(&slot));
-    shared.fenced_tail(batch, node, slot, from).await
 }

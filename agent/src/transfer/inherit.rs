@@ -238,13 +238,10 @@ impl Heir<'_> {
                 .await?;
         } else {
             let finish = Finish {
-                slot,
-                copy: Copy::Live,
-                records: Vec::new(),
-                through,
-                completes: false,
                 collected,
-                acknowledged: None,
+                // An owner that was empty has no writes of its own to send again.
+                acknowledged: (held.is_none() || !is_warm).then_some(through),
+                ..Finish::new(slot, Copy::Live, through)
             };
             shared.store.finish(finish, ()).await?;
         }

@@ -78,7 +78,7 @@ impl Shared {
         slot: Slot,
         copy: Copy,
     ) -> Result<Option<RepairOutcome>, FetchError> {
-        let source = self.source(slot)?;
+        let source = self.repair_source(slot, copy).await?;
         let scan = self.scans.acquire().await;
         let (interrupt, _running) = Interrupt::on_drop(&self.stop);
         let here = self
@@ -208,7 +208,8 @@ impl Shared {
             if matches!(copy, Copy::Staging(_)) {
                 self.pace_fetched(source, copy, bytes).await;
             }
-            self.correct(slot, copy, missing, strays, outcome).await?;
+            self.correct(source, slot, copy, missing, strays, outcome)
+                .await?;
         }
         Ok(())
     }
@@ -270,7 +271,8 @@ impl Shared {
             });
             let (missing, strays);
             (keys, missing, strays) = compared.await?;
-            self.correct(slot, copy, missing, strays, outcome).await?;
+            self.correct(source, slot, copy, missing, strays, outcome)
+                .await?;
         }
         outcome.given_up += keys.discard(self, slot, copy).await?;
         Ok(())
@@ -292,12 +294,13 @@ impl Shared {
     /// Stores the missing records, and discards the divergent ones.
     async fn correct(
         &self,
+        source: &Source,
         slot: Slot,
         copy: Copy,
         missing: Vec<Record>,
         strays: Vec<Stray>,
         outcome: &mut RepairOutcome,
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), FetchError> {
         missing.iter().for_each(|record| outcome.name(&record.key));
         strays.iter().for_each(|stray| outcome.name(&stray.key));
         outcome.fetched += missing.len() as u64;
@@ -308,17 +311,18 @@ impl Shared {
         };
         let bytes = payload_bytes(&missing, &strays);
         let _claim = self.claim_space(bytes, margin).await?;
-        self.store
-            .call(move |store| {
-                if !missing.is_empty() {
-                    store.restore(slot, copy, missing)?;
-                }
-                if !strays.is_empty() {
-                    store.give_up(slot, copy, strays)?;
-                }
-                Ok(())
-            })
-            .await
+        let permit = source.permit().await?;
+        let corrected = self.store.call(move |store| {
+            let _permit = permit;
+            if !missing.is_empty() {
+                store.restore(slot, copy, missing)?;
+            }
+            if !strays.is_empty() {
+                store.give_up(slot, copy, strays)?;
+            }
+            Ok(())
+        });
+        Ok(corrected.await?)
     }
 
     /// Seeds an empty staging replica from a retained one, repairs it from the owner and marks it

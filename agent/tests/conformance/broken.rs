@@ -345,11 +345,22 @@ impl RangeStore for Broken {
         }
     }
 
-    fn common_position(&self, slot: Slot, copy: Copy, watermark: Position) -> Position {
-        match self.has(Bug::TrustsEveryWatermark) {
-            true => watermark,
-            false => self.store().common_position(slot, copy, watermark),
+    fn merge_sealed(&self, tail: annulus_agent::store::SealedTail) -> Result<(), StoreError> {
+        match self.has(Bug::TakesLateTails) {
+            true => self
+                .store()
+                .merge(tail.slot, Copy::Live, tail.records, None),
+            false => self.store().merge_sealed(tail),
         }
+    }
+
+    fn open_term(&self, slot: Slot, term: Epoch) -> Result<(), StoreError> {
+        let fork = self.store().fork(slot)?.unwrap_or_default();
+        self.store().rewrite(slot, term, |version, is_tombstone| {
+            let is_kept = (self.has(Bug::RewritesOnlyValues) && is_tombstone)
+                || (self.has(Bug::TrustsOldRecords) && version.reign < fork.reign);
+            !is_kept
+        })
     }
 
     fn read_cut(&self, slot: Slot) -> Result<Cut, StoreError> {

@@ -135,19 +135,33 @@ async fn a_failover_keeps_acknowledged_writes_and_discards_divergent_records() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_a_quorum_of_three_a_copy_learns_which_records_are_unacknowledged() {
+async fn a_copy_learns_which_records_are_unacknowledged() {
     let ring = Ring::of_three().await;
     let acknowledged = ring.nodes.write("a", SLOT, "k", Some("1")).await.ok();
     let owner = &ring.node("a").store;
     *owner.acknowledged.lock().unwrap() = acknowledged;
     owner.assign(SLOT, "doubtful".into(), Some("1".into()));
-    ring.leader.publish(|script| script.quorum = 3);
     ring.advance_to(1, "g", Step::Copying).await;
     let learned = ring.node("g").store.copied_acknowledged.lock().unwrap()[&SLOT];
     assert!(
         learned.is_some() && learned == acknowledged,
         "NO-LOST-WRITE"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_record_in_doubt_leaves_a_new_owner_at_its_old_position() {
+    let ring = Ring::of_three().await;
+    let (successor, follower) = (ring.node("b"), ring.node("c"));
+    let settled = ring.nodes.write("a", SLOT, "settled", Some("1")).await.ok();
+    let version = |node, key: &str| live(node, SLOT).get(key.as_bytes()).map(|(at, _)| *at);
+    eventually("the write", || version(successor, "settled") == settled).await;
+    successor.store.assign(SLOT, "k".into(), Some("1".into()));
+    *successor.store.doubted_above.lock().unwrap() = settled;
+    let term = Epoch(ring.fail_over(1, "b", "c").await);
+    eventually("the repair", || version(follower, "k").is_some()).await;
+    assert_eq!(version(follower, "k"), Some(Position::new(term, 1)));
+    assert_eq!(version(follower, "settled"), settled);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

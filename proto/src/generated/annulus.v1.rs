@@ -11983,7 +11983,7 @@ pub struct RecordChunk {
     /// different times, so they may hold records above the cut.
     #[prost(message, optional, tag = "5")]
     pub cursor: ::core::option::Option<CopyCursor>,
-    /// Sent with the cut of an owner's tail: a write quorum has all its records up to here. Absent = unknown.
+    /// The source's records up to here are settled: a write quorum has them, or newer ones. Absent = unknown.
     #[prost(message, optional, tag = "6")]
     pub acknowledged: ::core::option::Option<Position>,
 }

@@ -1,7 +1,7 @@
 //! An in-memory store that keeps every version, so that it can compute a digest at any cut.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{
         Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering},
@@ -25,8 +25,6 @@ struct Area {
     floor: Option<Position>,
     watermark: Option<Position>,
     fork: Option<Position>,
-    /// The terms that the watermark has been in, without those in which a record of an older term arrived.
-    shared_terms: BTreeSet<Epoch>,
     attempt: u32,
     complete: bool,
     cursor: Option<CopyCursor>,
@@ -45,10 +43,6 @@ impl Area {
     }
 
     fn insert(&mut self, record: Record) {
-        if !self.versions.contains_key(&record.version) {
-            self.shared_terms
-                .retain(|term| *term <= record.version.reign);
-        }
         let row = (record.key.clone(), record.value);
         if let Some((key, value)) = self.versions.insert(record.version, row)
             && key != record.key
@@ -58,10 +52,6 @@ impl Area {
     }
 
     fn advance(&mut self, through: Option<Position>) {
-        let term = |at: Option<Position>| at.map(|at| at.reign);
-        if term(through) > term(self.watermark) {
-            self.shared_terms.extend(term(through));
-        }
         self.watermark = self.watermark.max(through);
         while let Some(held) = self.watermark {
             let next = Position::new(held.reign, held.seq + 1);
@@ -142,6 +132,8 @@ pub struct MemoryStore {
     pub repairs_cache: AtomicBool,
     /// What the store reports as its acknowledged position.
     pub acknowledged: Mutex<Option<Position>>,
+    /// If set, a new owner rewrites the earlier terms' records above this position. Otherwise all count as settled.
+    pub doubted_above: Mutex<Option<Position>>,
     /// The owner's acknowledged position at the end of each completed copy.
     pub copied_acknowledged: Mutex<BTreeMap<Slot, Option<Position>>>,
     /// If set, the next count of foreign keys fails.
@@ -206,6 +198,27 @@ impl MemoryStore {
             Ok(next)
         })
         .unwrap()
+    }
+
+    /// Gives new positions to the records from before `term` that are in doubt, by their version and whether they
+    /// are tombstones.
+    pub fn rewrite(
+        &self,
+        slot: Slot,
+        term: Epoch,
+        is_in_doubt: impl Fn(Position, bool) -> bool,
+    ) -> Result<(), StoreError> {
+        self.with(slot, Copy::Live, |area| {
+            for (key, (version, value)) in area.at(None) {
+                if version.reign < term && is_in_doubt(version, value.is_none()) {
+                    let last = area.watermark.unwrap_or_default();
+                    let next = Position::new(term, last.seq + 1);
+                    area.versions.insert(next, (key, value));
+                    area.advance(None);
+                }
+            }
+            Ok(())
+        })
     }
 
     pub fn newest(&self, slot: Slot, copy: Copy) -> BTreeMap<Bytes, (Position, Option<Bytes>)> {
@@ -714,12 +727,11 @@ impl RangeStore for MemoryStore {
         })
     }
 
-    fn common_position(&self, slot: Slot, copy: Copy, watermark: Position) -> Position {
-        let areas = self.areas();
-        match areas.get(&(slot, copy)) {
-            Some(area) if !area.shared_terms.contains(&watermark.reign) => Position::default(),
-            _ => watermark,
-        }
+    fn open_term(&self, slot: Slot, term: Epoch) -> Result<(), StoreError> {
+        let doubted_above = *self.doubted_above.lock().unwrap();
+        self.rewrite(slot, term, |version, _| {
+            doubted_above.is_some_and(|settled| settled < version)
+        })
     }
 
     fn promote(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError> {

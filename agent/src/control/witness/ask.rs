@@ -12,7 +12,7 @@ use crate::{
     context::Shared,
     guard::NodeView,
     peer::detour::Peer,
-    store::{Copy, RangeStore, StoreError},
+    store::{RangeStore, StoreError, exchange},
 };
 
 /// Sends `mark` to `peer`, and asks for newer records of `slots`, which this node owns in `view`.
@@ -78,16 +78,10 @@ fn positions(
 ) -> Result<Vec<v1::OwnedSlot>, StoreError> {
     let mut owned = Vec::new();
     for slot in slots {
-        let mut held = match store.watermark(slot, Copy::Live) {
+        let held = match exchange::witnessed_position(store, slot, view.converted) {
             Err(StoreError::Missing { .. }) => continue,
-            mark => mark?.held,
+            held => held?,
         };
-        if held.is_some_and(|held| held.seq == 0) {
-            // Starting a term raises the watermark even if writes are missing, so use the watermark
-            // from before that (the fork).
-            let fork = store.fork(slot)?;
-            held = fork.filter(|fork| fork.reign >= view.converted).or(held);
-        }
         owned.push(v1::OwnedSlot {
             slot: slot.0,
             term: view.reign(slot).0,
@@ -104,13 +98,14 @@ fn lacking(
 ) -> Result<Vec<(Slot, Position)>, StoreError> {
     let mut lacking = Vec::new();
     for record in newer {
-        let (slot, version) = (Slot(record.slot), record.version.map(Position::from));
-        let here = match store.find(slot, Copy::Live, &record.key) {
-            Err(StoreError::Missing { .. }) => continue,
-            here => here?.map(|here| here.version),
+        let Some(version) = record.version.map(Position::from) else {
+            continue;
         };
-        if here.max(store.collected(slot, Copy::Live)) < version {
-            lacking.extend(version.map(|version| (slot, version)));
+        let slot = Slot(record.slot);
+        match exchange::has_lost(store, slot, &record.key, version) {
+            Ok(true) => lacking.push((slot, version)),
+            Ok(false) | Err(StoreError::Missing { .. }) => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(lacking)

@@ -16,7 +16,7 @@ use crate::{
         CHUNK_BYTES, CHUNK_RECORDS, PeerService, broken, checked_session, chunks::send_chunks,
         refused, report_digest, required_cut, source,
     },
-    store::{Cut, RangeStore, Record, StoreError},
+    store::{Cut, RangeStore, Record, StoreError, exchange},
 };
 
 /// Upper bound on a record's encoded size beyond its key and value.
@@ -152,11 +152,15 @@ impl Admitted {
             return Ok(None);
         }
         let failed = |error| broken(&error);
+        if !matches!(read, Read::FencedTail(_)) {
+            let opened = shared.open_term(store, slot, caller.reign);
+            opened.map_err(failed)?;
+        }
         let opened = match read {
             Read::Pull(PullRequest {
                 cursor: Some(_), ..
             }) => return Ok(None),
-            Read::Pull(_) => match source::whole(store, slot) {
+            Read::Pull(_) => match exchange::whole(store, slot) {
                 // A batch would discard the first chunk, and the per-slot RPC read it again.
                 Ok((cut, _)) if cut.records.size_hint().1 > Some(CHUNK_RECORDS) => return Ok(None),
                 opened => opened,
@@ -179,7 +183,7 @@ impl Admitted {
 /// All records of `cut`, if they fit in one chunk.
 fn only_chunk(
     cut: Cut,
-    header: source::Header,
+    header: exchange::Header,
     tally: &mut Tally,
 ) -> Result<Option<v1::RecordChunk>, StoreError> {
     let mut only = None;
@@ -188,7 +192,7 @@ fn only_chunk(
         tally.read += (bytes + records.len() * RECORD_OVERHEAD) as u64;
         if end.is_some() && bytes <= CHUNK_BYTES {
             tally.sent += bytes;
-            only = Some(header.chunk(records, end));
+            only = Some(source::chunk(header, records, end));
         }
         false
     })?;

@@ -201,30 +201,3 @@ pub(super) fn discards_and_enters_term(bench: &Bench<'_>) -> Done {
     let held = store.watermark(SLOT, Copy::Live)?.held;
     same("the watermark", Some(at(2, 4)), held)
 }
-
-pub(super) fn common_position_covers_revivals(bench: &Bench<'_>) -> Done {
-    let is_in_tail = |store: &dyn Subject, case: &str| {
-        let common = store.common_position(SLOT, Copy::Live, at(2, 9));
-        if common < at(1, 1) {
-            return Ok(());
-        }
-        let expected = format!("a position below 1:1 for a peer at 2:9, if the replica {case}");
-        Err(Stop::broken(expected, common.to_string()))
-    };
-    let doubtful = || vec![put("k", at(1, 1), "v")];
-    let former_owner = bench.live()?;
-    former_owner.merge(SLOT, Copy::Live, doubtful(), None)?;
-    is_in_tail(&*former_owner, "is still in term 1")?;
-    former_owner.begin_reign(&[(SLOT, Epoch(3))])?;
-    is_in_tail(&*former_owner, "went from term 1 to term 3")?;
-
-    let follower = bench.live()?;
-    follower.begin_reign(&[(SLOT, Epoch(2))])?;
-    follower.merge(SLOT, Copy::Live, doubtful(), None)?;
-    is_in_tail(&*follower, "received 1:1 during term 2")?;
-    follower.begin_reign(&[(SLOT, Epoch(3))])?;
-    is_in_tail(
-        &*follower,
-        "received 1:1 during term 2, and has begun term 3",
-    )
-}

@@ -25,21 +25,21 @@ fn start(
     records: Vec<Record>,
     completes: bool,
 ) -> Receiver<Outcome> {
-    let (done, outcome) = mpsc::channel();
     let finish = Finish {
-        slot: SLOT,
-        copy,
         records,
-        through: at(1, 5),
         completes,
-        collected: None,
-        acknowledged: None,
+        ..Finish::new(SLOT, copy, at(1, 5))
     };
+    submit(store, finish)
+}
+
+pub(super) fn submit(store: &dyn Subject, finish: Finish) -> Receiver<Outcome> {
+    let (done, outcome) = mpsc::channel();
     store.finish(finish, Box::new(move |result| drop(done.send(result))));
     outcome
 }
 
-fn wait(outcome: &Receiver<Outcome>) -> Result<Outcome, Stop> {
+pub(super) fn wait(outcome: &Receiver<Outcome>) -> Result<Outcome, Stop> {
     outcome
         .recv_timeout(TIMEOUT)
         .map_err(|error| Stop::broken("finish calls `done`", error.to_string()))

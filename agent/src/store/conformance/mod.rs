@@ -30,6 +30,7 @@ mod idempotence;
 mod large;
 mod order;
 mod repartition;
+mod rewrite;
 mod scenario;
 mod sessions;
 mod splits;
@@ -198,7 +199,9 @@ pub const CHECKS: &[Check] = &[
     check("fork_is_what_was_raised", "fork returns the watermark that begin_reign raised, or None if unsupported", divergent::fork_is_what_was_raised),
     check("strays_alone_are_given_up", "give_up removes exactly the given versions and stores the given replacements", divergent::discards_only_given_versions),
     check("strays_go_with_the_watermark", "give_up_through discards the given records and raises the watermark", divergent::discards_and_enters_term),
-    check("common_position_covers_revivals", "common_position is below each record that the peer's term may have lacked", divergent::common_position_covers_revivals),
+    check("open_term_rewrites_records_in_doubt", "open_term gives the owner's own and fetched records in doubt new positions, once", rewrite::own_and_fetched_records),
+    check("fetched_record_is_in_doubt", "a record from a sealed tail is in doubt whatever its position, even after a crash", rewrite::records_below_the_acknowledged_position),
+    check("late_tail_is_refused", "a sealed tail is rejected with NotThere once a later term has begun", rewrite::refuses_late_tails),
     check("split_deals_out", "a split moves each record and tombstone to its key's half and deletes staging replicas", splits::distributes_records),
     check("split_is_of_every_copy", "retained replicas are split as live ones are", splits::of_every_copy),
     check("split_only_once", "a split into the current number of slots does nothing, even after a crash", splits::only_once),
