@@ -13,6 +13,7 @@ mod catalog;
 mod commit_mark;
 mod directory;
 mod disk;
+mod doubt;
 #[cfg(any(test, feature = "conformance"))]
 mod downgrade;
 pub mod engine;
@@ -26,6 +27,7 @@ mod progress;
 mod ranges;
 mod read_back;
 mod released;
+mod rewrite;
 mod rows;
 mod scan;
 mod snapshot;
@@ -68,7 +70,7 @@ use tokio::sync::watch;
 pub use self::downgrade::{Downgrade, downgrade};
 pub use self::error::OpenError;
 use self::{
-    catalog::{AreaId, Catalog, Role},
+    catalog::{Area, AreaId, Catalog, Role},
     directory::Directory,
     disk::{Claim, Disk},
     handle::Handle,
@@ -78,7 +80,7 @@ use self::{
     undo::Undo,
     writer::{Committer, Work, Writer},
 };
-pub(crate) use self::{snapshot::SlotSnapshot, writer::Done};
+pub(crate) use self::{merge::PositionTaken, snapshot::SlotSnapshot, writer::Done};
 use crate::engine::{EngineError, EngineKind, Redb};
 
 /// The default of [`StoreOptions::memory_bytes`].
@@ -157,6 +159,10 @@ struct Shared {
     damaged_file: Mutex<Option<PathBuf>>,
     /// For tests: the disk counts as full, whatever is measured.
     pretends_full: AtomicBool,
+    /// For tests: commits cannot read half of the rows.
+    fails_commits: AtomicBool,
+    /// Whether the ring may hold revived records; see [`lineage`].
+    has_lineage: AtomicBool,
     swept_tombstones: Counter,
     compactions: Counter,
     /// When the running commit began.
@@ -181,6 +187,16 @@ pub struct StoreStats {
     pub commits: Counter,
     /// The number of jobs committed. `jobs / commits` is the average size of a group commit.
     pub jobs: Counter,
+    /// The number of records in doubt that this node has written again as a new owner.
+    pub rewritten: Counter,
+}
+
+/// An owner's acknowledged position, for one replica.
+pub(crate) struct Acknowledged {
+    pub slot: Slot,
+    pub copy: Copy,
+    pub term: Epoch,
+    pub position: Position,
 }
 
 impl Shared {
@@ -347,6 +363,8 @@ impl Store {
             suspects: Mutex::new(suspects),
             damaged_file: Mutex::default(),
             pretends_full: AtomicBool::new(false),
+            fails_commits: AtomicBool::new(false),
+            has_lineage: AtomicBool::new(true),
             swept_tombstones: Counter::default(),
             compactions: Counter::default(),
             committing_since: Mutex::default(),
@@ -424,6 +442,12 @@ impl Store {
     #[doc(hidden)]
     pub fn pretend_full(&self, full: bool) {
         self.shared().pretends_full.store(full, Relaxed);
+    }
+
+    /// For tests: makes the writes of keys whose last byte is odd fail, as a lack of file descriptors can.
+    #[doc(hidden)]
+    pub fn fail_commits(&self, fails: bool) {
+        self.shared().fails_commits.store(fails, Relaxed);
     }
 
     fn reading(&self, slot: Slot, copy: Copy) -> Result<ReplicaReader, StoreError> {
@@ -522,6 +546,13 @@ impl Store {
         Ok(count)
     }
 
+    /// Reads the live replica's metadata.
+    fn live<T>(&self, slot: Slot, read: impl FnOnce(&Area) -> T) -> Result<T, StoreError> {
+        let (catalog, copy) = (self.shared().catalog(), Copy::Live);
+        let area = catalog.replica(slot, copy);
+        area.map(read).ok_or(StoreError::Missing { slot, copy })
+    }
+
     /// The live replica's watermark and acknowledged position. `None` if there is no live replica.
     pub(crate) fn live_positions(
         &self,
@@ -549,45 +580,6 @@ impl Store {
         self.reading(slot, Copy::Live)?.holds(record)
     }
 
-    /// The live replica's records that a quorum may lack, in version order. This node must be the slot's owner.
-    pub(crate) async fn unconfirmed(
-        &self,
-        slot: Slot,
-        is_cache: bool,
-    ) -> Result<Vec<Record>, StoreError> {
-        let (known, revived) = {
-            let (catalog, copy) = (self.shared().catalog(), Copy::Live);
-            let area = catalog.replica(slot, copy);
-            let area = area.ok_or(StoreError::Missing { slot, copy })?;
-            // A cache's owner can begin a term without recording a fork.
-            let known = match !is_cache && area.began_with_unreached_position() {
-                true => None,
-                // A replica with no acknowledged position was copied from its owner.
-                false => area.acknowledged.or(area.held),
-            };
-            if area.highest() <= known && area.lineage.revived.is_none() {
-                return Ok(Vec::new());
-            }
-            (known, area.lineage.revived)
-        };
-        let is_in_doubt = move |version: Position| {
-            Some(version) > known
-                || revived.is_some_and(|(lowest, highest)| (lowest..=highest).contains(&version))
-        };
-        self.read(move |store| {
-            let from = known.map(|known| {
-                revived.map_or(known, |(lowest, _)| known.min(lineage::just_before(lowest)))
-            });
-            let mut records = Vec::new();
-            for record in store.reading(slot, Copy::Live)?.cut(from).records {
-                records.extend(Some(record?).filter(|record| is_in_doubt(record.version)));
-            }
-            records.sort_by_key(|record| record.version);
-            Ok(records)
-        })
-        .await
-    }
-
     /// The live replica's records above `from`, in version order.
     #[cfg(test)]
     fn above(&self, slot: Slot, from: Option<Position>) -> Result<Vec<Record>, StoreError> {
@@ -597,52 +589,76 @@ impl Store {
         Ok(records)
     }
 
-    /// Queues records for one replica, along with their owner's term and `acknowledged` position. On `Ok`, the writer
-    /// thread calls `done` once they are durable or have failed. On `Err`, nothing was queued.
+    /// Queues this owner's writes, along with its `acknowledged` position. On `Ok`, the writer thread calls `done` once
+    /// they are durable or have failed. On `Err`, nothing was queued.
     pub(crate) fn submit(
         &self,
         slot: Slot,
-        copy: Copy,
         records: Vec<Record>,
-        acknowledged: Option<(Epoch, Position)>,
+        acknowledged: Option<Position>,
         done: Done,
     ) -> Result<(), StoreError> {
-        let merge = Merge {
-            slot,
-            copy,
-            records,
-            through: None,
-            completes: false,
-            acknowledged,
-            collected: None,
-            cursor: None,
-        };
-        self.inner.writer.submit(Work::Merge(merge), done)
+        let merge = Merge::own(slot, records, acknowledged);
+        self.writer().submit(Work::Merge(merge), done)
     }
 
-    /// As [`Store::submit`], but waits until the records are durable. `admission` is kept until then,
-    /// even if the caller gives up.
+    /// Stores the writes of the owner of `term`, along with its `acknowledged` position, and waits until they are
+    /// durable. `admission` is kept until then, even if the caller gives up.
     pub(crate) async fn merge_durably(
         &self,
-        slot: Slot,
-        copy: Copy,
+        (slot, copy): (Slot, Copy),
+        term: Epoch,
         records: Vec<Record>,
-        acknowledged: Option<(Epoch, Position)>,
+        acknowledged: Option<Position>,
         admission: impl Send + 'static,
     ) -> Result<(), StoreError> {
+        let merge = Merge::replicated(slot, copy, term, records, acknowledged);
         wait_for_job(|done| {
             let done = Box::new(move |result| {
                 drop(admission);
                 done(result);
             });
-            self.submit(slot, copy, records, acknowledged, done)
+            self.writer().submit(Work::Merge(merge), done)
         })
         .await
     }
 
+    /// Changes whenever a doubling renumbers the slots, whose halves keep their term for a moment.
+    pub(crate) fn slot_bits(&self) -> u32 {
+        self.shared().catalog().summary.slot_bits
+    }
+
+    /// Queues the positions, without a sync. They are dropped if the queue is full, or if the slots have been
+    /// renumbered since [`Self::slot_bits`] returned `slot_bits`.
+    pub(crate) fn note_acknowledged(&self, slot_bits: u32, positions: Vec<Acknowledged>) {
+        if !positions.is_empty() {
+            let work = Work::acknowledge(slot_bits, positions);
+            drop(self.writer().submit(work, Box::new(|_| {})));
+        }
+    }
+
+    /// A cache's copy can be cut short, and then knows no acknowledged position. Its owner must not send all of it again.
+    pub(crate) async fn settle_unfinished_copy(
+        &self,
+        slot: Slot,
+        term: Epoch,
+    ) -> Result<(), StoreError> {
+        if self.live(slot, |area| area.acknowledged)? != Some(Position::default()) {
+            return Ok(());
+        }
+        let start = Acknowledged {
+            slot,
+            copy: Copy::Live,
+            term,
+            position: Position::new(term, 0),
+        };
+        let work = Work::acknowledge(self.slot_bits(), vec![start]);
+        wait_for_job(|done| self.writer().submit(work, done)).await
+    }
+
     /// Starts an ownership term in the owner's live replica, unless it has started already.
     pub(crate) async fn ensure_term(&self, slot: Slot, term: Epoch) -> Result<(), StoreError> {
-        let work = Work::BeginTerms(vec![(slot, term)]);
+        let work = Work::begin_terms(vec![(slot, term)]);
         wait_for_job(|done| self.writer().submit(work, done)).await
     }
 }

@@ -456,6 +456,24 @@ pub struct ReplicateRequest {
     /// that another one with the same node ID has replaced.
     #[prost(string, tag = "6")]
     pub sender_endpoint: ::prost::alloc::string::String,
+    /// The acknowledged positions of slots that are idle or sealed. They get no result.
+    #[prost(message, repeated, tag = "7")]
+    pub acknowledged: ::prost::alloc::vec::Vec<AcknowledgedPosition>,
+}
+/// The first four fields are those of `ReplicateItem`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcknowledgedPosition {
+    #[prost(uint32, tag = "1")]
+    pub slot: u32,
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "3")]
+    pub reign: u64,
+    #[prost(uint64, tag = "4")]
+    pub session: u64,
+    /// The position up to which every write of the slot is acknowledged.
+    #[prost(message, optional, tag = "5")]
+    pub position: ::core::option::Option<Version>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicateItem {

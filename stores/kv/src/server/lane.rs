@@ -1,35 +1,25 @@
 //! Lanes: the owner's per-slot state that orders writes and tracks the unacknowledged ones.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeSet, HashMap},
     sync::Arc,
 };
 
 use annulus_agent::store::StoreError;
 use annulus_ring::{Epoch, Position, Slot};
 use parking_lot::{Mutex, MutexGuard, RwLock};
+use tokio::sync::Notify;
 
-use crate::server::write::Write;
+use crate::server::{sequencer::Sequencer, write::Write};
 
-/// Assigns positions to one slot's writes on its owner, and tracks them until they are acknowledged.
+/// One slot's [`Sequencer`], shared by the owner's tasks.
 pub(crate) struct Lane {
     pub slot: Slot,
-    state: Mutex<State>,
+    sequencer: Mutex<Sequencer<Arc<Write>>>,
+    commit_ended: Notify,
     /// Held while the slot is being prepared for writes in an ownership term, so that only one task
     /// does it.
     pub opening: tokio::sync::Mutex<()>,
-}
-
-#[derive(Default)]
-struct State {
-    /// The ownership term in which positions are assigned. `None` until the slot is prepared for
-    /// writes.
-    term: Option<Epoch>,
-    /// The last position that was assigned.
-    last: Position,
-    pending: BTreeMap<Position, Arc<Write>>,
-    /// A write failed in this term, so the acknowledged writes no longer form a contiguous prefix.
-    has_failed_write: bool,
 }
 
 /// Why no positions were assigned.
@@ -41,70 +31,54 @@ pub(crate) enum NotAssigned {
     Store(StoreError),
 }
 
-/// Whether a record that a read found in the store is acknowledged.
-pub(crate) enum RecordStatus {
-    Acknowledged,
-    /// The write has not reached a quorum, so it may still be lost.
-    Pending(Arc<Write>),
-    /// The ownership term has changed or a write in it has failed, so the record's status is unknown.
-    Closed,
-}
-
-impl State {
-    fn acknowledged(&self) -> Option<Position> {
-        if self.has_failed_write {
-            return None;
-        }
-        Some(match self.pending.first_key_value() {
-            // Sequence number 0 stands for the data that the owner held when the term began.
-            Some((first, _)) => Position::new(first.reign, first.seq.saturating_sub(1)),
-            None => self.last,
-        })
-    }
-
-    fn register(&mut self, write: &Arc<Write>) {
-        self.pending.insert(write.record.version, write.clone());
-    }
+fn by_position(writes: &[Arc<Write>]) -> impl Iterator<Item = (Position, Arc<Write>)> {
+    writes
+        .iter()
+        .map(|write| (write.record.version, write.clone()))
 }
 
 impl Lane {
     fn new(slot: Slot) -> Self {
         Self {
             slot,
-            state: Mutex::default(),
+            sequencer: Mutex::default(),
+            commit_ended: Notify::new(),
             opening: tokio::sync::Mutex::default(),
         }
     }
 
     /// Whether the slot accepts writes in this ownership term.
     pub fn is_open(&self, term: Epoch) -> bool {
-        let state = self.state.lock();
-        state.term == Some(term) && !state.has_failed_write
+        self.sequencer.lock().is_open(term)
     }
 
-    /// Starts accepting writes in an ownership term. New positions follow `last`, and the `unconfirmed`
-    /// writes wait for a quorum again. Returns the writes that were waiting before, which the caller
-    /// must fail.
-    pub fn open(&self, term: Epoch, last: Position, unconfirmed: &[Arc<Write>]) -> Vec<Arc<Write>> {
-        let mut state = self.state.lock();
-        let last = last.max(Position::new(term, 0));
-        let former = std::mem::replace(
-            &mut *state,
-            State {
-                term: Some(term),
-                last,
-                ..State::default()
-            },
-        );
-        unconfirmed.iter().for_each(|write| state.register(write));
-        former.pending.into_values().collect()
+    /// Waits for the commits that the slot queued in `term` before a failed write closed it.
+    pub async fn commits_ended(&self, term: Epoch) {
+        loop {
+            let ended = self.commit_ended.notified();
+            if self.sequencer.lock().can_open(term) {
+                return;
+            }
+            ended.await;
+        }
+    }
+
+    /// See [`Sequencer::open`].
+    pub fn open(
+        &self,
+        watermark: Position,
+        acknowledged: Position,
+        in_doubt: &[Arc<Write>],
+    ) -> Vec<Arc<Write>> {
+        let mut sequencer = self.sequencer.lock();
+        sequencer.open(watermark, acknowledged, by_position(in_doubt))
     }
 
     /// Gives each of `count` writes the next position, and passes them to `submit` along with the
-    /// acknowledged position. The writes are pending when this returns.
+    /// acknowledged position. The writes are pending when this returns. Call [`Self::end_commit`] when
+    /// the store has finished.
     ///
-    /// Assigning and submitting happen under one lock, so the store commits the writes in order. No
-    /// position is skipped or used twice in an ownership term.
+    /// Assigning and submitting happen under one lock, so the store commits the writes in order.
     pub fn assign(
         self: &Arc<Self>,
         term: Epoch,
@@ -112,64 +86,57 @@ impl Lane {
         count: usize,
         submit: impl FnOnce(&[Arc<Write>], Option<Position>) -> Result<(), StoreError>,
     ) -> Result<Vec<Arc<Write>>, NotAssigned> {
-        let mut state = self.state.lock();
-        if state.term != Some(term) || state.has_failed_write {
-            return Err(NotAssigned::OtherTerm);
-        }
-        let seq = state.last.seq;
+        let mut sequencer = self.sequencer.lock();
+        let positions = sequencer
+            .next_positions(term)
+            .ok_or(NotAssigned::OtherTerm)?;
         let writes: Vec<_> = (0..count)
-            .zip(seq + 1..)
-            .map(|(index, seq)| make(index, Position::new(term, seq)))
+            .zip(positions)
+            .map(|(index, position)| make(index, position))
             .collect();
-        submit(&writes, state.acknowledged()).map_err(NotAssigned::Store)?;
-        state.last.seq += count as u64;
-        writes.iter().for_each(|write| state.register(write));
+        submit(&writes, sequencer.acknowledged()).map_err(NotAssigned::Store)?;
+        sequencer.submitted(by_position(&writes));
         Ok(writes)
+    }
+
+    pub fn end_commit(&self) {
+        self.sequencer.lock().commit_ended();
+        self.commit_ended.notify_waiters();
     }
 
     /// Forgets the slot's unacknowledged writes and accepts no more, because the node is stopping or
     /// another process has replaced it.
     pub fn close(&self) {
-        *self.state.lock() = State::default();
+        self.sequencer.lock().close();
     }
 
     /// Removes a write that was acknowledged or has failed.
-    pub fn settle(&self, write: &Arc<Write>, failed: bool) {
-        let mut state = self.state.lock();
-        let version = &write.record.version;
-        // If the slot's state was reset meanwhile, another write may have this position.
-        if !state
-            .pending
-            .get(version)
-            .is_some_and(|found| Arc::ptr_eq(found, write))
-        {
-            return;
+    pub fn settle(&self, write: &Arc<Write>, has_failed: bool) {
+        let mut sequencer = self.sequencer.lock();
+        let version = write.record.version;
+        // If the slot was opened again meanwhile, a resent write has taken this one's place.
+        let found = sequencer.pending().get(&version);
+        if found.is_some_and(|found| Arc::ptr_eq(found, write)) {
+            sequencer.settle(version, has_failed);
         }
-        state.pending.remove(version);
-        state.has_failed_write |= failed;
     }
 
-    /// The position up to which every write is acknowledged. `None` after a failed write.
-    pub fn acknowledged(&self) -> Option<Position> {
-        self.state.lock().acknowledged()
+    /// The position up to which every write is acknowledged. `None` unless the slot is open in `term`.
+    pub fn acknowledged(&self, term: Epoch) -> Option<Position> {
+        let sequencer = self.sequencer.lock();
+        sequencer.acknowledged().filter(|_| sequencer.is_open(term))
     }
 
-    /// Whether a record that was read from the store during `term` is acknowledged. A write is tracked
-    /// as pending before it is readable, so one that is not pending was acknowledged.
-    pub fn status_of(&self, term: Epoch, version: Position) -> RecordStatus {
-        let state = self.state.lock();
-        if state.term != Some(term) || state.has_failed_write {
-            return RecordStatus::Closed;
-        }
-        match state.pending.get(&version) {
-            Some(write) => RecordStatus::Pending(write.clone()),
-            None => RecordStatus::Acknowledged,
-        }
+    /// See [`Sequencer::awaited_by`].
+    pub fn awaited_by(&self, term: Epoch, version: Position) -> Option<Vec<Arc<Write>>> {
+        let sequencer = self.sequencer.lock();
+        let writes = sequencer.awaited_by(term, version)?;
+        Some(writes.into_iter().cloned().collect())
     }
 
     /// All pending writes, in order.
     pub fn pending(&self) -> Vec<Arc<Write>> {
-        self.state.lock().pending.values().cloned().collect()
+        self.sequencer.lock().pending().values().cloned().collect()
     }
 }
 
@@ -180,9 +147,19 @@ pub(crate) struct Lanes {
     /// Slots in which a write failed. They accept no writes until their state is reloaded from the
     /// store.
     failed: Mutex<BTreeSet<Slot>>,
+    /// Slots whose acknowledged position has risen since the last [`Self::take_active`].
+    active: Mutex<BTreeSet<Slot>>,
 }
 
 impl Lanes {
+    pub fn note_active(&self, slot: Slot) {
+        self.active.lock().insert(slot);
+    }
+
+    pub fn take_active(&self) -> BTreeSet<Slot> {
+        std::mem::take(&mut self.active.lock())
+    }
+
     pub fn failed(&self) -> MutexGuard<'_, BTreeSet<Slot>> {
         self.failed.lock()
     }

@@ -92,6 +92,11 @@ impl Metrics {
             store.stats().jobs,
         );
         of.register(
+            "rewritten_records",
+            "Records in doubt that this node wrote again when it became a slot's owner",
+            store.stats().rewritten,
+        );
+        of.register(
             "tombstones_collected",
             "Collected tombstones deleted from disk",
             store.swept_tombstones(),

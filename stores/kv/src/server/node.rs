@@ -113,6 +113,7 @@ impl Node {
             runtime: tokio::runtime::Handle::current(),
         });
         node.spawn(node.clone().follow());
+        node.spawn(node.clone().publish_idle_slots());
         node
     }
 

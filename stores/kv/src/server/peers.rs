@@ -28,7 +28,7 @@ use tokio::{
     sync::{Notify, oneshot},
     time::Instant,
 };
-use tonic::metadata::MetadataValue;
+use tonic::{Request, Response, metadata::MetadataValue};
 
 use crate::{
     pb::{self, replica_client::ReplicaClient},
@@ -352,36 +352,21 @@ impl Node {
             return Ok(());
         }
         let count = items.len() as u64;
-        let request = pb::ReplicateRequest {
-            ring: view.ring.to_string(),
-            generation: view.generation().0,
-            sender: view.node.to_string(),
-            receiver: queues.node.to_string(),
-            sender_endpoint: self.own_endpoint(),
-            items,
-        };
-        let mut request = crate::wire::with_cluster(&view, request);
+        let mut request = self.replicate_request(&view, &queues.node);
+        request.get_mut().items = items;
         if full {
             let metadata = request.metadata_mut();
             metadata.insert(NEEDED_HEADER, MetadataValue::from_static("1"));
         }
         let back = |sent: Vec<(Arc<Write>, _)>| sent.into_iter().map(|(write, _)| write).collect();
-        let addressee = Addressee::peer(&view, Some(&queues.node));
-        let channel = match self.channels.addressed(&endpoint, addressee) {
-            Ok(channel) => channel,
-            Err(error) => return Err((back(sent), error.to_string())),
-        };
-        let mut client = ReplicaClient::new(channel)
-            .max_decoding_message_size(crate::limits::MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(crate::limits::MAX_MESSAGE_BYTES);
-        let results = match tokio::time::timeout(CALL_TIMEOUT, client.replicate(request)).await {
-            Ok(Ok(response)) => {
+        let called = self.call_replicate(&view, &queues.node, &endpoint, request);
+        let results = match called.await {
+            Ok(response) => {
                 let full = response.metadata().get(FULL_HEADER);
                 (self.full_peers).set(&queues.node, full.map(|value| value == TAKES_DELETES));
                 response.into_inner().results
             }
-            Ok(Err(status)) => return Err((back(sent), explain::status(&status))),
-            Err(_) => return Err((back(sent), format!("no response within {CALL_TIMEOUT:?}"))),
+            Err(why) => return Err((back(sent), why)),
         };
         if results.len() != sent.len() {
             let text = format!("received {} results for {count} writes", results.len());
@@ -401,8 +386,9 @@ impl Node {
             let refused = Refused::from(refused);
             tracing::debug!(epoch = %view.epoch(), peer = %queues.node,
                 slot = %write.lane.slot, %refused, "replicated write was rejected");
+            // Only a position of the present term shows that this directory has lost writes.
             if matches!(&refused.cause, Cause::Invalid { name, .. } if name == POSITION_TAKEN)
-                && view.reign(write.lane.slot) == self.guard.view().reign(write.lane.slot)
+                && write.record.version.reign == self.guard.view().reign(write.lane.slot)
                 && let Some(step_back) = &self.settings.step_back
             {
                 step_back();
@@ -412,6 +398,43 @@ impl Node {
         }
         self.metrics.replicate_refused.inc_by(refused_count);
         Ok(())
+    }
+
+    /// A request for `peer` without items.
+    pub(super) fn replicate_request(
+        &self,
+        view: &NodeView,
+        peer: &NodeId,
+    ) -> Request<pb::ReplicateRequest> {
+        let request = pb::ReplicateRequest {
+            ring: view.ring.to_string(),
+            generation: view.generation().0,
+            sender: view.node.to_string(),
+            receiver: peer.to_string(),
+            sender_endpoint: self.own_endpoint(),
+            ..pb::ReplicateRequest::default()
+        };
+        crate::wire::with_cluster(view, request)
+    }
+
+    pub(super) async fn call_replicate(
+        &self,
+        view: &NodeView,
+        peer: &NodeId,
+        endpoint: &Endpoint,
+        request: Request<pb::ReplicateRequest>,
+    ) -> Result<Response<pb::ReplicateResponse>, String> {
+        let channel = self
+            .channels
+            .addressed(endpoint, Addressee::peer(view, Some(peer)))
+            .map_err(|error| error.to_string())?;
+        let mut client = ReplicaClient::new(channel)
+            .max_decoding_message_size(crate::limits::MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(crate::limits::MAX_MESSAGE_BYTES);
+        tokio::time::timeout(CALL_TIMEOUT, client.replicate(request))
+            .await
+            .map_err(|_| format!("no response within {CALL_TIMEOUT:?}"))?
+            .map_err(|status| explain::status(&status))
     }
 
     /// Reconnects and fails if the wrong node responded. Such a node rejects every item alike.
@@ -545,6 +568,6 @@ fn replicate_item(view: &NodeView, write: &Write, peer: &Peer) -> Option<pb::Rep
         version: Some(record.version.into()),
         key: record.key.clone(),
         value: record.value.clone(),
-        acknowledged: write.lane.acknowledged().map(Into::into),
+        acknowledged: write.lane.acknowledged(write.term).map(Into::into),
     })
 }

@@ -12,10 +12,7 @@ use tokio::time::Instant;
 
 use crate::{
     refused::{Cause, Refused},
-    server::{
-        lane::{Lane, RecordStatus},
-        node::Node,
-    },
+    server::{lane::Lane, node::Node},
 };
 
 /// The delay before a read retries a failed ownership confirmation.
@@ -93,18 +90,16 @@ impl Node {
             return Err(stale(self.epoch()));
         }
         for version in found {
-            match lane.status_of(admission.reign, version) {
-                RecordStatus::Acknowledged => {}
-                RecordStatus::Closed => return Err(stale(self.epoch())),
-                RecordStatus::Pending(write) => self
-                    .wait(deadline, write.outcome())
+            let awaited = lane.awaited_by(admission.reign, version);
+            for write in awaited.ok_or_else(|| stale(self.epoch()))? {
+                self.wait(deadline, write.outcome())
                     .await
                     .map_err(|late| {
                         let text = format!("{version} was not acknowledged {late}");
                         Cause::Unavailable(text).at(self.epoch())
                     })?
-                    // The write failed, so the next ownership term decides whether it survives.
-                    .map_err(|refused| stale(refused.epoch))?,
+                    // The write failed, so the next opening of the slot decides whether it survives.
+                    .map_err(|refused| stale(refused.epoch))?;
             }
         }
         Ok(admission.may_answer()?)

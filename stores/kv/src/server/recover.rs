@@ -1,22 +1,29 @@
 //! Prepares an owned slot for serving, after a restart or at the start of an ownership term.
 //!
-//! If the node crashed between its local commit and the acknowledgement, it may be the only holder of its
-//! last records. A linearizable read must not return such a record until a quorum holds it, or a later
-//! read from another owner could miss it. So before the slot is served, all records that are not
-//! known to be acknowledged become pending again and are resent.
+//! The node may be the only holder of its last records. A linearizable read must not return such a record until a
+//! quorum holds it, or a later read from another owner could miss it. So before the slot is served, the records in doubt
+//! from earlier terms get positions in this one, and all records in doubt become pending and are sent.
 
 use std::{
     collections::BTreeSet,
     sync::{Arc, atomic::Ordering},
 };
 
-use annulus_agent::guard::{Admission, Intent, NodeView, Stamp};
+use annulus_agent::{
+    guard::{Admission, Intent, NodeView, Stamp},
+    store::{RangeStore, Record, StoreError},
+};
 use annulus_ring::Slot;
+use futures::{StreamExt, stream};
 
 use crate::{
     refused::{Cause, Refused},
     server::{full_peers::Kind, lane::Lane, node::Node, write::Write},
+    store::Store,
 };
+
+/// How many slots are opened at once in the background. Their rewrites share syncs.
+const OPENED_AT_ONCE: usize = 32;
 
 /// A cache ring does not seal a handover, so the previous owner cannot finish its writes.
 fn warn_of_cache_takeover(previous: &NodeView, view: &NodeView) {
@@ -56,6 +63,7 @@ impl Node {
                 "this node has no live replica of slot {slot}"
             )))
         };
+        lane.commits_ended(reign).await;
         let (held, _) = self.store.live_positions(slot).ok_or_else(no_copy)?;
         let held = held.unwrap_or_default();
         if held.reign > reign {
@@ -68,19 +76,26 @@ impl Node {
                 .await
                 .map_err(|error| refuse(error.into()))?;
         }
-        let records = self.store.unconfirmed(slot, self.guard.is_cache()).await;
+        let records = self.records_to_send(admission).await;
         let records = records.map_err(|error| refuse(error.into()))?;
+        let (held, acknowledged) = self.store.live_positions(slot).ok_or_else(no_copy)?;
+        let held = held.filter(|held| held.reign == reign);
+        let held = held.ok_or_else(|| refuse(Cause::Stale { nodes: Vec::new() }))?;
         let unconfirmed: Vec<_> = records
             .into_iter()
-            .map(|record| {
-                let kind = Kind::of([&record.value].into_iter());
-                Write::new(lane.clone(), record, kind, admission.clone())
-            })
+            // A full replica takes these like deletes, because their keys are unreadable until it does.
+            .map(|record| Write::new(lane.clone(), record, Kind::Delete, admission.clone()))
             .collect();
         self.pending.fetch_add(unconfirmed.len(), Ordering::Relaxed);
-        let former = lane.open(reign, held, &unconfirmed);
+        let former = lane.open(held, acknowledged.unwrap_or_default(), &unconfirmed);
+        if acknowledged < Some(held) {
+            self.lanes.note_active(slot);
+        }
         drop(opening);
-        let lost = Cause::Unknown("the slot began a new ownership term".into()).at(admission.epoch);
+        let lost = Cause::Unknown(
+            "the slot began a new ownership term, or an earlier write failed".into(),
+        )
+        .at(admission.epoch);
         former
             .iter()
             .for_each(|write| self.fail(write, lost.clone()));
@@ -100,6 +115,23 @@ impl Node {
         Ok(lane)
     }
 
+    /// Opens the term in the store, and returns the records that are in doubt afterward. A cache rewrites nothing.
+    async fn records_to_send(&self, admission: &Arc<Admission>) -> Result<Vec<Record>, StoreError> {
+        let (slot, term) = (admission.slot, admission.reign);
+        if self.guard.is_cache() {
+            self.store.settle_unfinished_copy(slot, term).await?;
+        } else if !self.store.is_open(slot, term) {
+            // The call outlives a canceled request, and the slots must not be renumbered under it.
+            let in_flight = admission.clone();
+            let open = move |store: &Store| store.open_term(in_flight.slot, term);
+            self.store.read(open).await?;
+        }
+        if self.store.is_settled(slot) {
+            return Ok(Vec::new());
+        }
+        self.store.read(move |store| store.unconfirmed(slot)).await
+    }
+
     /// On each new view, moves the unacknowledged writes of changed slots to the new epoch, and
     /// prepares the owned slots for serving.
     pub(crate) async fn follow(self: Arc<Self>) {
@@ -109,6 +141,11 @@ impl Node {
         loop {
             let view = changes.borrow_and_update().clone();
             self.forget_former_peers();
+            self.store
+                .keep_lineage(self.guard.may_hold_revived_records());
+            if let Some(previous) = &previous {
+                self.publish_sealed_slots(previous, &view);
+            }
             if let Some(previous) = previous.as_ref().filter(|_| self.guard.is_cache()) {
                 warn_of_cache_takeover(previous, &view);
             }
@@ -144,34 +181,34 @@ impl Node {
     /// Prepares the owned slots for serving, so that a restarted owner resends its unacknowledged
     /// records without waiting for a request.
     async fn open_owned(self: &Arc<Self>, view: &NodeView, owned: Vec<Slot>) {
+        // Stop if there is a newer view; `follow` handles it next.
+        let slots = owned
+            .into_iter()
+            .take_while(|_| self.guard.view().seq == view.seq)
+            .filter(|slot| self.guard.is_trusted(*slot));
+        stream::iter(slots)
+            .for_each_concurrent(OPENED_AT_ONCE, |slot| self.open_slot(view, slot))
+            .await;
+    }
+
+    async fn open_slot(self: &Arc<Self>, view: &NodeView, slot: Slot) {
         let stamp = Stamp {
             generation: view.generation(),
             epoch: view.epoch(),
         };
-        for slot in owned {
-            if !self.guard.is_trusted(slot) {
-                continue;
-            }
-            // Stop if there is a newer view; `follow` handles it next.
-            if self.guard.view().seq != view.seq {
-                return;
-            }
-            match self
-                .guard
-                .admit_internal(view.place(slot), stamp, Intent::Write)
-                .await
-            {
-                Ok(admission) => {
-                    if let Err(refused) = self.open_lane(&Arc::new(admission)).await {
-                        tracing::warn!(epoch = %view.epoch(), %slot, %refused,
-                            "cannot open an owned slot");
-                    }
+        let admitted = self
+            .guard
+            .admit_internal(view.place(slot), stamp, Intent::Write);
+        match admitted.await {
+            Ok(admission) => {
+                if let Err(refused) = self.open_lane(&Arc::new(admission)).await {
+                    tracing::warn!(epoch = %view.epoch(), %slot, %refused,
+                        "cannot open an owned slot");
                 }
-                // The slot is sealed or has changed. The next request that it accepts prepares it
-                // instead.
-                Err(refusal) => {
-                    tracing::debug!(epoch = %view.epoch(), %slot, %refusal, "deferred opening a slot");
-                }
+            }
+            // The slot is sealed or has changed. The next request that it accepts prepares it instead.
+            Err(refusal) => {
+                tracing::debug!(epoch = %view.epoch(), %slot, %refusal, "deferred opening a slot");
             }
         }
     }

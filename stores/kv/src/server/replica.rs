@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_agent::{
     guard::{Refusal, ReplicaAdmission, ReplicaStamp},
-    store::{Copy, RangeStore, Record},
+    store::{Copy, RangeStore, Record, StoreError},
 };
 use annulus_ring::{Epoch, Generation, Position, SessionId, Slot};
 use annulus_security::Caller;
@@ -16,6 +16,7 @@ use crate::{
     pb::{self, replica_server::Replica},
     refused::{Cause, Refused, WRONG_CLUSTER, WRONG_NODE, WRONG_RING},
     server::node::Node,
+    store::{Acknowledged, PositionTaken},
     wire::{FULL_HEADER, NEEDED_HEADER, TAKES_DELETES},
 };
 
@@ -87,14 +88,14 @@ impl Node {
         };
         self.store
             .merge_durably(
-                slot,
-                admission.copy,
+                (slot, admission.copy),
+                reign,
                 records,
-                acknowledged.map(|at| (reign, at)),
+                acknowledged,
                 admission.clone(),
             )
             .await
-            .map_err(|error| refuse(error.into()))?;
+            .map_err(|error| refuse(cause_of(error)))?;
         if admission.copy == Copy::Live
             && let Some(repair) = &self.settings.repair
             && self
@@ -107,7 +108,39 @@ impl Node {
         Ok(())
     }
 
-    /// Whether the live replica already holds all of `records`. A new owner resends its last records, and
+    /// Stores the positions of idle slots that `sender` still owns.
+    async fn store_positions(
+        &self,
+        generation: Generation,
+        sender: &Sender<'_>,
+        positions: Vec<pb::AcknowledgedPosition>,
+    ) {
+        if positions.is_empty() {
+            return;
+        }
+        let slot_bits = self.store.slot_bits();
+        let admitted = positions.into_iter().map(|item| async move {
+            let (slot, term) = (Slot(item.slot), Epoch(item.reign));
+            let stamp = ReplicaStamp {
+                generation,
+                epoch: Epoch(item.epoch),
+                reign: term,
+                session: (item.session != 0).then_some(SessionId(item.session)),
+            };
+            let copy = self.guard.admit_replica(slot, stamp).await.ok()?.copy;
+            self.check_sender(sender, slot).ok()?;
+            Some(Acknowledged {
+                slot,
+                copy,
+                term,
+                position: item.position?.into(),
+            })
+        });
+        let positions = join_all(admitted).await.into_iter().flatten().collect();
+        self.store.note_acknowledged(slot_bits, positions);
+    }
+
+    /// Whether the live replica already holds all of `records`. A restarted owner resends its last records, and
     /// skipping the sync for them speeds up its first write.
     ///
     /// Positions alone are not enough, because an owner restored from an old directory reuses them. Such
@@ -125,21 +158,9 @@ impl Node {
                 continue;
             }
             let record = record.clone();
-            let holds = self
-                .store
-                .read(move |store| match version.reign == held.reign {
-                    true => store.holds(slot, &record),
-                    // For an older term, this replica may hold a divergent record of a former owner instead,
-                    // so compare the whole record.
-                    false => Ok(Some(store.get(slot, &record.key)? == Some(record))),
-                });
-            all &= holds.await?.ok_or_else(|| {
-                let message = format!(
-                    "this node has a different record at position {version} of slot {slot}: the \
-                     sender's data directory is older than what it acknowledged"
-                );
-                Cause::invalid(POSITION_TAKEN, message)
-            })?;
+            let holds = self.store.read(move |store| store.holds(slot, &record));
+            let taken = || cause_of(PositionTaken { slot, version }.into());
+            all &= holds.await?.ok_or_else(taken)?;
         }
         Ok(all)
     }
@@ -267,6 +288,8 @@ impl Replica for ReplicaService {
             name: &request.sender,
             endpoint: &request.sender_endpoint,
         };
+        node.store_positions(generation, sender, request.acknowledged)
+            .await;
         let outcomes = join_all(groups.into_iter().map(|(key, group)| async move {
             let (records, acknowledged) = (group.records, group.acknowledged);
             let stored = node.store_group(generation, key, sender, records, acknowledged, needed);
@@ -348,6 +371,13 @@ impl Replica for ReplicaService {
         let results = results.collect();
         Ok(Response::new(pb::HowFarResponse { results }))
     }
+}
+
+fn cause_of(error: StoreError) -> Cause {
+    if PositionTaken::is_cause_of(&error) {
+        return Cause::invalid(POSITION_TAKEN, error.to_string());
+    }
+    error.into()
 }
 
 /// Validates and decodes one replicated write.

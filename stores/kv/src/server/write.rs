@@ -15,7 +15,7 @@ use std::sync::{Arc, atomic::Ordering};
 
 use annulus_agent::{
     guard::{Admission, Intent, NodeView, Place, Stamp},
-    store::{Copy, Record, StoreError},
+    store::{Record, StoreError},
 };
 use annulus_ring::{Epoch, Handle, Position, Step};
 use bytes::Bytes;
@@ -251,9 +251,8 @@ impl Node {
         };
         let own = admission.own;
         let submit = |writes: &[Arc<Write>], acknowledged: Option<Position>| {
-            let acknowledged = acknowledged.map(|at| (admission.reign, at));
             let records = writes.iter().map(|write| write.record.clone()).collect();
-            let (node, submitted) = (self.clone(), writes.to_vec());
+            let (node, submitted, queued_in) = (self.clone(), writes.to_vec(), lane.clone());
             // A write that fails while it is queued is still stored, so it stays in flight until then.
             let in_flight = admission.clone();
             let done = move |result: Result<(), StoreError>| {
@@ -268,9 +267,10 @@ impl Node {
                             .for_each(|write| node.fail(write, refused.clone()));
                     }
                 }
+                queued_in.end_commit();
             };
             self.store
-                .submit(lane.slot, Copy::Live, records, acknowledged, Box::new(done))?;
+                .submit(lane.slot, records, acknowledged, Box::new(done))?;
             self.pending.fetch_add(writes.len(), Ordering::Relaxed);
             Ok(())
         };
@@ -340,6 +340,8 @@ impl Node {
         write.lane.settle(write, failed);
         if failed {
             self.lanes.failed().insert(write.lane.slot);
+        } else {
+            self.lanes.note_active(write.lane.slot);
         }
         self.pending.fetch_sub(1, Ordering::Relaxed);
         write.settled.notify_waiters();

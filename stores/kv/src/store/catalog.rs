@@ -9,7 +9,7 @@ use annulus_agent::{
     digest::{self, RecordHash, Sum},
     store::{Copy, CopyCursor, Held, Holding, Watermark},
 };
-use annulus_ring::{Position, SessionId, Slot};
+use annulus_ring::{Epoch, Position, SessionId, Slot};
 use bytes::Bytes;
 
 use super::{
@@ -118,9 +118,13 @@ pub(super) struct Area {
     pub held: Option<Position>,
     /// The watermark at the time when this node began its current ownership term.
     pub fork: Option<Position>,
-    /// Every record up to here is known to be acknowledged, except for revived ones.
+    /// This replica's records up to here are settled. It is set whenever the watermark is.
     pub acknowledged: Option<Position>,
-    pub lineage: Lineage,
+    /// For later terms, in order: the position up to which a failover has found each term's records settled.
+    pub settled: Vec<Position>,
+    /// The term for which this process has rewritten the records in doubt. It is not stored.
+    pub rewritten: Option<Epoch>,
+    pub lineage: Option<Lineage>,
     pub extent: Extent,
     /// The version index covers only the records above this position. A tail from below it scans the
     /// replica.
@@ -153,7 +157,9 @@ impl Area {
             held: None,
             fork: None,
             acknowledged: None,
-            lineage: Lineage::default(),
+            settled: Vec::new(),
+            rewritten: None,
+            lineage: Some(Lineage::default()),
             extent,
             unindexed: None,
             size: Size::default(),
@@ -205,7 +211,8 @@ impl Area {
     /// Raises the watermark to at least `through`.
     pub fn took_through(&mut self, through: Position) {
         if self.held.is_none_or(|held| held.reign < through.reign) {
-            self.enter_term(through);
+            self.note_leap(through.reign);
+            self.acknowledged.get_or_insert_default();
         }
         self.held = self.held.max(Some(through));
         self.absorb();
@@ -452,8 +459,6 @@ impl Catalog {
 
 #[cfg(test)]
 mod tests {
-    use annulus_ring::Epoch;
-
     use super::*;
 
     fn empty(role: Role) -> Area {

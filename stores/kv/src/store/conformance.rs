@@ -234,7 +234,13 @@ mod tests {
         };
         let (admission, released) = std::sync::mpsc::channel::<()>();
         let hanging = faults.gate.lock();
-        let write = store.merge_durably(Slot(0), Copy::Live, vec![record], None, admission);
+        let write = store.merge_durably(
+            (Slot(0), Copy::Live),
+            record.version.reign,
+            vec![record],
+            None,
+            admission,
+        );
         assert!(futures::FutureExt::now_or_never(write).is_none());
         let is_held = released.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty);
         drop(hanging);

@@ -1,108 +1,119 @@
-//! What a replica knows about how its records can differ from those of other replicas. No I/O.
+//! Protects the records that owners of 0.7.0 and earlier have *revived*. No I/O.
 //!
-//! An owner can die with records that the next owner never receives. If their holder takes part in a later
-//! failover, they are *revived*: they return with their old versions, below the watermarks of the replicas
-//! that were in the terms between. A watermark therefore proves equal records only within its own term.
+//! Such an owner served an earlier term's unacknowledged record at its old position, below the watermarks of the
+//! replicas that were in the terms between. While such records may exist, a watermark proves equal records only
+//! within its own term, and tails begin earlier. The comparison at feature level 9 makes all replicas equal. After
+//! it, replicas have no lineage, and nothing here has an effect. A cache is never compared, and keeps its longer tails.
+
+use std::sync::atomic::Ordering::Relaxed;
 
 use annulus_ring::{Epoch, Position};
 
-use super::catalog::Area;
+use super::{Store, catalog::Area, doubt::just_before};
 
 /// How many changes of term a replica tells apart. A peer that has missed more gets a longer tail.
 const MAX_LEAPS: usize = 4;
 
 /// A change of the watermark's term.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Leap {
     /// A peer whose watermark is in a term strictly between these two may lack records above `base`.
     pub between: (Epoch, Epoch),
     pub base: Position,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Lineage {
     /// The lowest and highest version of the revived records that are not known to be acknowledged.
     pub revived: Option<(Position, Position)>,
+    /// Whether a failover has supplied one of them. It may be aborted, and the term's owner may lack the record.
+    pub is_from_failover: bool,
     /// Oldest first.
     pub leaps: Vec<Leap>,
-    /// The acknowledged position of a term that the watermark has yet to reach. It is not stored.
-    pub deferred: Option<(Epoch, Position)>,
 }
 
-pub(super) fn just_before(at: Position) -> Position {
-    Position::new(at.reign, at.seq.saturating_sub(1))
+impl Store {
+    /// Sets whether the ring may hold revived records. If not, each replica drops its lineage at its next change.
+    pub(crate) fn keep_lineage(&self, is_kept: bool) {
+        self.shared().has_lineage.store(is_kept, Relaxed);
+    }
+
+    /// Whether a tag's head from an earlier term may be a revived one. The owner must then write it again before it
+    /// answers, because another disk may hold an unacknowledged head with a higher position.
+    pub(crate) fn may_be_revived(&self, head: Position, term: Epoch) -> bool {
+        head.reign != term && self.shared().has_lineage.load(Relaxed)
+    }
+
+    /// See [`annulus_agent::RangeStore::common_position`].
+    pub(super) fn tail_start(&self, area: &Area, watermark: Position) -> Position {
+        if self.shared().has_lineage.load(Relaxed) {
+            area.common_position(watermark)
+        } else {
+            watermark
+        }
+    }
 }
 
 impl Area {
-    /// Records that the owner of `term` has had all its records up to `at` acknowledged. That says nothing
-    /// about this replica's divergent records, which remain until the watermark is in that term.
-    pub fn acknowledge(&mut self, term: Epoch, at: Position) {
-        if self.held.is_some_and(|held| held.reign == term) {
-            self.acknowledged = self.acknowledged.max(Some(at));
-            self.lineage.revived.take_if(|(_, highest)| *highest <= at);
-        } else {
-            self.lineage.deferred = self.lineage.deferred.max(Some((term, at)));
-            // Without any position, the records that follow would count as acknowledged.
-            let known = self.held.map_or(at, |held| held.min(at));
-            self.acknowledged.get_or_insert(known);
-        }
-    }
-
-    /// A replica without an acknowledged position is a copy that a write quorum holds. Call this before its
-    /// watermark rises, because the records that follow are in doubt.
-    pub fn pin_acknowledged(&mut self) {
-        self.acknowledged = self.acknowledged.or(self.held);
-    }
-
-    /// See [`annulus_agent::RangeStore::acknowledged`].
-    pub fn confirmed(&self) -> Option<Position> {
-        if self.began_with_unreached_position() {
-            return Some(Position::default());
-        }
-        let known = self.acknowledged.or(self.held)?;
-        let revived = self.lineage.revived;
-        Some(revived.map_or(known, |(lowest, _)| known.min(just_before(lowest))))
-    }
-
     /// Notes a newly stored record, if it is a revived one.
-    pub fn note_revival(&mut self, version: Position) {
-        if self.held.is_some_and(|held| version.reign < held.reign) {
-            let (lowest, highest) = self.lineage.revived.unwrap_or((version, version));
-            self.lineage.revived = Some((lowest.min(version), highest.max(version)));
+    pub fn note_revival(&mut self, version: Position, is_from_failover: bool) {
+        let is_older = self.held.is_some_and(|held| version.reign < held.reign);
+        if let Some(lineage) = self.lineage.as_mut().filter(|_| is_older) {
+            let (lowest, highest) = lineage.revived.unwrap_or((version, version));
+            lineage.revived = Some((lowest.min(version), highest.max(version)));
+            lineage.is_from_failover |= is_from_failover;
         }
     }
 
-    /// Moves the watermark to `through`, which is in a newer term.
-    pub fn enter_term(&mut self, through: Position) {
+    /// Applies the acknowledged position of the watermark's term. Returns false if it may not cover this replica's records.
+    pub fn lineage_admits(&mut self, acknowledged: Position) -> bool {
+        let Some(lineage) = &mut self.lineage else {
+            return true;
+        };
+        if lineage.is_from_failover {
+            return false;
+        }
+        lineage
+            .revived
+            .take_if(|(_, highest)| *highest <= acknowledged);
+        true
+    }
+
+    /// Whether a settled record proves that the earlier ones of its term are settled. A revived one does not.
+    pub fn lineage_trusts(&self, settled: Position, sealed_term: Epoch) -> bool {
+        self.lineage.is_none() || settled.reign == sealed_term
+    }
+
+    /// Call before the watermark moves to the newer `term`.
+    pub fn note_leap(&mut self, term: Epoch) {
         let held = self.held.unwrap_or_default();
-        let lowest = self
-            .lineage
+        let acknowledged = self.acknowledged.unwrap_or(held);
+        let Some(lineage) = &mut self.lineage else {
+            return;
+        };
+        lineage.is_from_failover = false;
+        let lowest = lineage
             .revived
             .map_or(held, |(lowest, _)| just_before(lowest));
-        let leaps = &mut self.lineage.leaps;
+        let leaps = &mut lineage.leaps;
         leaps.push(Leap {
-            between: (lowest.reign.min(held.reign), through.reign),
-            base: held.min(lowest).min(self.acknowledged.unwrap_or(held)),
+            between: (lowest.reign.min(held.reign), term),
+            base: held.min(lowest).min(acknowledged),
         });
         if leaps.len() > MAX_LEAPS {
             let oldest = leaps.remove(0);
             leaps[0].between.0 = leaps[0].between.0.min(oldest.between.0);
             leaps[0].base = leaps[0].base.min(oldest.base);
         }
-        self.held = Some(through);
-        let deferred = &mut self.lineage.deferred;
-        if let Some((term, at)) = deferred.take_if(|(term, _)| *term == through.reign) {
-            self.acknowledge(term, at);
-        }
     }
 
-    /// See [`annulus_agent::RangeStore::common_position`].
-    pub fn common_position(&self, watermark: Position) -> Position {
+    fn common_position(&self, watermark: Position) -> Position {
+        let lineage = self.lineage.clone().unwrap_or_default();
         let (held, term) = (self.held.unwrap_or_default(), watermark.reign);
-        let leaps = self.lineage.leaps.iter();
+        let leaps = lineage.leaps.iter();
         let skipped = leaps.filter(|leap| leap.between.0 < term && term < leap.between.1);
         let unreached = (held.reign < term).then(|| held.min(self.acknowledged.unwrap_or(held)));
-        let revived = self.lineage.revived.map(|(lowest, _)| just_before(lowest));
+        let revived = lineage.revived.map(|(lowest, _)| just_before(lowest));
         let bases = skipped
             .map(|leap| leap.base)
             .chain(unreached)
@@ -112,19 +123,24 @@ impl Area {
         bases.fold(watermark, |common, base| common.min(base.max(floor)))
     }
 
-    /// Completes a replica that a release before 0.7.0 has written. Those kept no lineage, and accepted
-    /// the acknowledged position of a term that the watermark had not reached.
+    /// Completes a replica that was read from disk, where an earlier release may have written it.
     pub fn assume_lineage(&mut self) {
-        let Some(held) = self.held.filter(|_| self.lineage.leaps.is_empty()) else {
-            return;
-        };
-        self.lineage.leaps.push(Leap {
-            between: (Epoch(0), held.reign),
-            base: Position::default(),
-        });
-        if let Some(at) = self.acknowledged.filter(|at| at.reign > held.reign) {
-            self.lineage.deferred = Some((at.reign, at));
-            self.acknowledged = Some(Position::default());
+        let Some(held) = self.held else { return };
+        // Those releases stored no position for a copy that a write quorum held.
+        let acknowledged = self.acknowledged.get_or_insert(held);
+        let lineage = self.lineage.get_or_insert_default();
+        // Releases before 0.7.0 kept no lineage, and accepted the position of a term that they had not reached.
+        if lineage.leaps.is_empty() {
+            lineage.leaps.push(Leap {
+                between: (Epoch(0), held.reign),
+                base: Position::default(),
+            });
+            if acknowledged.reign > held.reign {
+                *acknowledged = Position::default();
+            }
+        }
+        if let Some((lowest, _)) = lineage.revived {
+            self.note_unsettled(lowest);
         }
     }
 
@@ -161,21 +177,6 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_owners_position_counts_once_the_replica_has_entered_its_term() {
-        // The second position is that of an owner that resends what it has inherited.
-        for position in [at(2, 3), at(1, 6)] {
-            let mut area = former_owner();
-            area.acknowledge(Epoch(2), position);
-            assert_eq!(area.acknowledged, Some(at(1, 5)));
-            let mut successor = area.clone();
-            successor.took_through(at(3, 0));
-            assert_eq!(successor.acknowledged, Some(at(1, 5)));
-            area.took_through(at(2, 4));
-            assert_eq!(area.acknowledged, Some(position));
-        }
-    }
-
-    #[test]
     fn only_a_peer_in_a_term_that_the_replica_never_entered_gets_a_longer_tail() {
         let mut area = former_owner();
         assert_eq!(area.common_position(at(2, 9)), at(1, 5));
@@ -185,7 +186,7 @@ mod tests {
             assert_eq!(area.common_position(watermark), watermark);
         }
         (4..20).for_each(|term| area.took_through(at(term, 0)));
-        assert_eq!(area.lineage.leaps.len(), MAX_LEAPS);
+        assert_eq!(area.lineage.as_ref().unwrap().leaps.len(), MAX_LEAPS);
         assert!(area.common_position(at(2, 9)) <= at(1, 5));
         assert_eq!(area.common_position(at(18, 0)), at(18, 0));
     }
@@ -195,11 +196,11 @@ mod tests {
         let mut area = former_owner();
         area.took_through(at(2, 9));
         area.acknowledge(Epoch(2), at(2, 8));
-        area.note_revival(at(1, 6));
+        area.note_revival(at(1, 6), false);
         assert_eq!(area.common_position(at(2, 9)), at(1, 5));
         area.took_through(at(3, 0));
         area.acknowledge(Epoch(3), at(3, 0));
-        assert_eq!(area.lineage.revived, None);
+        assert_eq!(area.lineage.as_ref().unwrap().revived, None);
         assert_eq!(area.common_position(at(2, 9)), at(1, 5));
         assert_eq!(area.common_position(at(3, 0)), at(3, 0));
     }

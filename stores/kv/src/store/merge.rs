@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::ControlFlow,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
 };
 
 use annulus_agent::store::{Copy, CopyCursor, Record, StoreError, Stray};
@@ -19,12 +19,15 @@ use super::{
 use crate::engine::{Change, EngineError, successor};
 
 mod corrections;
+mod intake;
 mod repartition;
 mod roles;
 mod split;
 mod sweep;
 
 pub(super) use corrections::Correction;
+pub(super) use intake::Origin;
+pub(crate) use intake::PositionTaken;
 
 /// A copy indexes only this many positions before its cut. Peers ask for no older tail unless they were
 /// behind even then.
@@ -83,6 +86,7 @@ pub(super) struct Merge {
     pub slot: Slot,
     pub copy: Copy,
     pub records: Vec<Record>,
+    pub origin: Origin,
     pub through: Option<Position>,
     /// Whether to mark the replica as completely copied.
     pub completes: bool,
@@ -92,6 +96,46 @@ pub(super) struct Merge {
     pub collected: Option<Position>,
     /// Where the copy continues after these records.
     pub cursor: Option<CopyCursor>,
+}
+
+impl Merge {
+    /// Only records.
+    pub fn new(slot: Slot, copy: Copy, records: Vec<Record>, origin: Origin) -> Self {
+        Self {
+            slot,
+            copy,
+            records,
+            origin,
+            through: None,
+            completes: false,
+            acknowledged: None,
+            collected: None,
+            cursor: None,
+        }
+    }
+
+    /// This owner's writes.
+    pub fn own(slot: Slot, records: Vec<Record>, acknowledged: Option<Position>) -> Self {
+        let term = records.first().map(|record| record.version.reign);
+        Self {
+            acknowledged: term.zip(acknowledged),
+            ..Self::new(slot, Copy::Live, records, Origin::Own)
+        }
+    }
+
+    /// The writes of the owner of `term`.
+    pub fn replicated(
+        slot: Slot,
+        copy: Copy,
+        term: Epoch,
+        records: Vec<Record>,
+        acknowledged: Option<Position>,
+    ) -> Self {
+        Self {
+            acknowledged: acknowledged.map(|at| (term, at)),
+            ..Self::new(slot, copy, records, Origin::Owner(term))
+        }
+    }
 }
 
 impl<'a> Batch<'a> {
@@ -163,6 +207,9 @@ impl<'a> Batch<'a> {
 
     /// A row of a replica, with the changes so far.
     fn row(&self, id: AreaId, key: &[u8]) -> Result<Option<Bytes>, Fault> {
+        if self.shared.fails_commits.load(Relaxed) && key.last().is_some_and(|last| last % 2 == 1) {
+            return Err(self.fault(id, EngineError::NoDescriptors));
+        }
         match self.changes.get(key) {
             Some(changed) => Ok(changed.clone()),
             None => (self.shared.engine.get(key)).map_err(|error| self.fault(id, error)),
@@ -174,7 +221,7 @@ impl<'a> Batch<'a> {
         self.changes.insert(key, Some(row));
     }
 
-    fn find(&self, slot: Slot, copy: Copy) -> Result<AreaId, Fault> {
+    pub fn find(&self, slot: Slot, copy: Copy) -> Result<AreaId, Fault> {
         self.catalog
             .find(slot, copy)
             .ok_or(Fault::Refused(StoreError::Missing { slot, copy }))
@@ -190,17 +237,26 @@ impl<'a> Batch<'a> {
             start: area.held.unwrap_or_default(),
             ..Touched::default()
         });
+        if self.shared.has_lineage.load(Relaxed) {
+            area.lineage.get_or_insert_default();
+        } else {
+            area.lineage = None;
+        }
         area
     }
 
     /// Raises the watermark to `through`. Digests at earlier cuts can then no longer be computed.
-    fn jump(&mut self, id: AreaId, through: Position) {
+    pub fn jump(&mut self, id: AreaId, through: Position) {
         let area = self.touch(id);
         if area.held.is_none_or(|held| held < through) {
             area.took_through(through);
-            let floor = area.held.unwrap_or_default();
-            self.touched.get_mut(&id).expect("touched above").floor = floor;
+            self.forget_cuts_before_watermark(id);
         }
+    }
+
+    fn forget_cuts_before_watermark(&mut self, id: AreaId) {
+        let floor = self.touch(id).held.unwrap_or_default();
+        self.touched.get_mut(&id).expect("touched above").floor = floor;
     }
 
     /// Makes the digests at earlier cuts unavailable. Call it when records changed other than by a
@@ -215,14 +271,14 @@ impl<'a> Batch<'a> {
         let id = self.find(merge.slot, merge.copy)?;
         // Ignore records up to the collection floor, which could resurrect a key whose tombstone is gone.
         let collected = self.touch(id).collected;
-        merge
-            .records
-            .retain(|record| Some(record.version) > collected);
-        self.touch(id).pin_acknowledged();
+        let is_kept = |record: &Record| Some(record.version) > collected;
+        if merge.origin != Origin::Own {
+            merge.records.retain(is_kept);
+        }
         let cut = (merge.cursor.as_ref().map(|cursor| cursor.cut))
             .or(merge.through.filter(|_| merge.completes));
         let old = cut.map(|cut| self.touch(id).settled_before(cut, INDEXED_BEFORE_CUT));
-        self.take_in(id, &merge.records, old, Area::note_revival)?;
+        self.take_in(id, &merge.records, merge.origin, old)?;
         let area = self.touch(id);
         area.complete |= merge.completes;
         area.cursor = (merge.cursor.or(area.cursor.take())).filter(|_| !area.complete);
@@ -240,45 +296,7 @@ impl<'a> Batch<'a> {
 
     /// As [`Self::merge`], but also stores records below the collection floor.
     pub fn restore(&mut self, slot: Slot, copy: Copy, records: &[Record]) -> Result<(), Fault> {
-        self.take_in(self.find(slot, copy)?, records, None, |_, _| {})
-    }
-
-    /// Stores records. Those up to `old` are left out of the version index. Calls `on_new` for each that was lacking.
-    pub fn take_in(
-        &mut self,
-        id: AreaId,
-        records: &[Record],
-        old: Option<Position>,
-        on_new: fn(&mut Area, Position),
-    ) -> Result<(), Fault> {
-        let area = self.touch(id);
-        let live = area.role == Role::Live;
-        let versions = records.iter().map(|record| Some(record.version));
-        let unindexed = versions.filter(|version| *version <= old).max().flatten();
-        let are_new = old.is_some() && self.engine_lacks(id, records)?;
-        for record in records {
-            let is_old = Some(record.version) <= old;
-            let delta = self.store_row_if(id, record, are_new)?;
-            if delta.is_some() {
-                on_new(self.touch(id), record.version);
-            }
-            if delta.is_some() && !is_old {
-                self.index(id, record.version, &record.key);
-            }
-            // Old positions are scattered, and only the highest matters before the copy ends.
-            if !is_old || Some(record.version) == unindexed {
-                self.touch(id).took(record.version);
-            }
-            if is_old {
-                let area = self.touch(id);
-                area.unindexed = area.unindexed.max(Some(record.version));
-            }
-            if live {
-                let touched = self.touched.get_mut(&id).expect("touched above");
-                (touched.deltas).push((record.version, delta.unwrap_or_default()));
-            }
-        }
-        Ok(())
+        self.take_in(self.find(slot, copy)?, records, Origin::Fetched, None)
     }
 
     /// True if the engine has no row of these keys. One scan shows that for a page of a copy, which is in
@@ -311,7 +329,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Stores a record, but not in the version index, and returns the change of the digest. `None` if the
-    /// key already has this version or a newer one.
+    /// key already has this record or a newer one. Records with a place in the slot's order go through [`Self::take_in`].
     pub fn store_row(&mut self, id: AreaId, record: &Record) -> Result<Option<Delta>, Fault> {
         self.store_row_if(id, record, false)
     }
@@ -330,7 +348,7 @@ impl<'a> Batch<'a> {
             && let Some(row) = self.row(id, &row_key)?
         {
             let former = rows::parse_row(&row_key, &row).ok_or_else(|| self.damaged(id))?;
-            if former.0 >= record.version {
+            if former.0 > record.version || former == (record.version, record.value.as_deref()) {
                 return Ok(None);
             }
             let removed = self.touch(id).discount(&record.key, former);
@@ -364,6 +382,16 @@ impl<'a> Batch<'a> {
         }
     }
 
+    /// The version of a key's record, with the changes so far.
+    pub fn version_of(&mut self, id: AreaId, key: &[u8]) -> Result<Option<Position>, Fault> {
+        let row_key = self.touch(id).extent.record_key(key);
+        let Some(row) = self.row(id, &row_key)? else {
+            return Ok(None);
+        };
+        let (version, _) = rows::parse_row(&row_key, &row).ok_or_else(|| self.damaged(id))?;
+        Ok(Some(version))
+    }
+
     /// Deletes the record of `key` if it has this version. Returns whether it did.
     fn delete(&mut self, id: AreaId, key: &[u8], version: Position) -> Result<bool, Fault> {
         let row_key = self.touch(id).extent.record_key(key);
@@ -389,7 +417,6 @@ impl<'a> Batch<'a> {
         through: Position,
     ) -> Result<(), Fault> {
         let id = self.find(slot, copy)?;
-        self.touch(id).pin_acknowledged();
         self.replace_divergent(slot, copy, divergent)?;
         self.jump(id, through);
         Ok(())
@@ -403,15 +430,13 @@ impl<'a> Batch<'a> {
         divergent: &[Stray],
     ) -> Result<(), Fault> {
         let id = self.find(slot, copy)?;
-        self.forget_cuts(id);
-        for record in divergent {
-            if self.delete(id, &record.key, record.version)?
-                && let Some(instead) = &record.instead
-                && self.store_row(id, instead)?.is_some()
-            {
-                self.index(id, instead.version, &instead.key);
+        let replaced = divergent.iter().try_for_each(|record| {
+            if self.delete(id, &record.key, record.version)? {
+                self.take_in(id, record.instead.as_slice(), Origin::Fetched, None)?;
             }
-        }
-        Ok(())
+            Ok(())
+        });
+        self.forget_cuts(id);
+        replaced
     }
 }

@@ -7,14 +7,14 @@ use std::{
 
 use annulus_agent::store::{
     Copy, CopyCursor, Cut, DigestAt, Finish, Finished, Held, Holding, KeyHash, Page, RangeStore,
-    Record, Records, SlotOf, Space, StoreError, Stray, Versions, Watermark,
+    Record, Records, SealedTail, SlotOf, Space, StoreError, Stray, Versions, Watermark,
 };
 use annulus_ring::{Epoch, Position, SessionId, Slot, admission::NodeView};
 
 use super::{
     Store,
     catalog::Role,
-    merge::{Batch, Fault, Merge},
+    merge::{Batch, Fault, Merge, Origin},
     writer::Work,
 };
 
@@ -114,16 +114,19 @@ impl RangeStore for Store {
         if self.watermark(slot, copy)?.held.is_none() {
             self.yield_to_clients();
         }
-        let merge = Merge {
-            slot,
-            copy,
-            records,
+        self.writer().wait(Work::Merge(Merge {
             through,
-            completes: false,
-            acknowledged: None,
-            collected: None,
-            cursor: None,
+            ..Merge::new(slot, copy, records, Origin::Fetched)
+        }))
+    }
+
+    fn merge_sealed(&self, tail: SealedTail) -> Result<(), StoreError> {
+        self.delay_repair(tail.slot, Copy::Live);
+        let origin = Origin::Sealed {
+            term: tail.term,
+            acknowledged: tail.acknowledged,
         };
+        let merge = Merge::new(tail.slot, Copy::Live, tail.records, origin);
         self.writer().wait(Work::Merge(merge))
     }
 
@@ -133,14 +136,11 @@ impl RangeStore for Store {
             self.yield_to_clients();
         }
         let merge = Merge {
-            slot: finish.slot,
-            copy: finish.copy,
-            records: finish.records,
             through: Some(finish.through),
             completes: finish.completes,
             acknowledged: finish.acknowledged.map(|at| (finish.through.reign, at)),
             collected: finish.collected,
-            cursor: None,
+            ..Merge::new(finish.slot, finish.copy, finish.records, Origin::Fetched)
         };
         self.writer().queue(Work::Merge(merge), done);
     }
@@ -169,7 +169,11 @@ impl RangeStore for Store {
     }
 
     fn begin_reign(&self, slots: &[(Slot, Epoch)]) -> Result<(), StoreError> {
-        self.writer().wait(Work::BeginTerms(slots.to_vec()))
+        self.writer().wait(Work::begin_terms(slots.to_vec()))
+    }
+
+    fn open_term(&self, slot: Slot, term: Epoch) -> Result<(), StoreError> {
+        self.rewrite(slot, term)
     }
 
     fn split(&self, bits: u8, slot_of: SlotOf) -> Result<(), StoreError> {
@@ -177,23 +181,17 @@ impl RangeStore for Store {
     }
 
     fn fork(&self, slot: Slot) -> Result<Option<Position>, StoreError> {
-        let catalog = self.shared().catalog();
-        let copy = Copy::Live;
-        let area = catalog.replica(slot, copy);
-        Ok(area.ok_or(StoreError::Missing { slot, copy })?.fork)
+        self.live(slot, |area| area.fork)
     }
 
     fn common_position(&self, slot: Slot, copy: Copy, watermark: Position) -> Position {
         let catalog = self.shared().catalog();
         let area = catalog.replica(slot, copy);
-        area.map_or(watermark, |area| area.common_position(watermark))
+        area.map_or(watermark, |area| self.tail_start(area, watermark))
     }
 
     fn acknowledged(&self, slot: Slot) -> Option<Position> {
-        self.shared()
-            .catalog()
-            .replica(slot, Copy::Live)?
-            .confirmed()
+        self.live(slot, |area| area.acknowledged).ok().flatten()
     }
 
     fn find(&self, slot: Slot, copy: Copy, key: &[u8]) -> Result<Option<Record>, StoreError> {
@@ -368,14 +366,8 @@ impl RangeStore for Store {
     ) -> Result<(), StoreError> {
         self.yield_to_clients();
         self.writer().wait(Work::Merge(Merge {
-            slot,
-            copy: Copy::Staging(session),
-            records,
-            through: None,
-            completes: false,
-            acknowledged: None,
-            collected: None,
             cursor: Some(cursor),
+            ..Merge::new(slot, Copy::Staging(session), records, Origin::Fetched)
         }))
     }
 

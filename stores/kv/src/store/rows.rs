@@ -27,7 +27,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{
     catalog::{Area, AreaId, Role, Running, Size},
-    lineage::Leap,
+    lineage::{Leap, Lineage},
 };
 
 pub(super) const SUMMARY_KEY: &[u8] = &[0];
@@ -326,6 +326,10 @@ struct AreaRow {
     highest_revived: Option<v1::Position>,
     #[prost(message, repeated, tag = "32")]
     leaps: Vec<LeapRow>,
+    #[prost(bool, tag = "33")]
+    revived_in_failover: bool,
+    #[prost(message, repeated, tag = "34")]
+    settled: Vec<v1::Position>,
 }
 
 /// The fields of a [`Leap`].
@@ -363,7 +367,8 @@ pub(super) fn area_row(id: AreaId, area: &Area) -> Bytes {
     let ((role, session), extent) = (role_code(area.role), area.extent);
     let cursor = area.cursor.clone();
     let (cut, after) = cursor.map(|cursor| (cursor.cut, cursor.after)).unzip();
-    let (lowest_revived, highest_revived) = area.lineage.revived.unzip();
+    let lineage = area.lineage.clone().unwrap_or_default();
+    let (lowest_revived, highest_revived) = lineage.revived.unzip();
     let leap_row = |leap: &Leap| LeapRow {
         after: leap.between.0.0,
         before: leap.between.1.0,
@@ -401,7 +406,9 @@ pub(super) fn area_row(id: AreaId, area: &Area) -> Bytes {
         cursor_after: after.unwrap_or_default(),
         lowest_revived: lowest_revived.map(Into::into),
         highest_revived: highest_revived.map(Into::into),
-        leaps: area.lineage.leaps.iter().map(leap_row).collect(),
+        leaps: lineage.leaps.iter().map(leap_row).collect(),
+        revived_in_failover: lineage.is_from_failover,
+        settled: area.settled.iter().copied().map(Into::into).collect(),
     };
     seal(&area_key(id), &[&row.encode_to_vec()])
 }
@@ -426,12 +433,16 @@ pub(super) fn parse_area(key: &[u8], row: &[u8]) -> Option<(AreaId, Area, bool)>
     area.held = row.held.map(Into::into);
     area.acknowledged = row.acknowledged.map(Into::into);
     let revived = row.lowest_revived.zip(row.highest_revived);
-    area.lineage.revived = revived.map(|(lowest, highest)| (lowest.into(), highest.into()));
     let leap = |row: LeapRow| Leap {
         between: (Epoch(row.after), Epoch(row.before)),
         base: row.base.map(Into::into).unwrap_or_default(),
     };
-    area.lineage.leaps = row.leaps.into_iter().map(leap).collect();
+    area.lineage = Some(Lineage {
+        revived: revived.map(|(lowest, highest)| (lowest.into(), highest.into())),
+        is_from_failover: row.revived_in_failover,
+        leaps: row.leaps.into_iter().map(leap).collect(),
+    });
+    area.settled = row.settled.into_iter().map(Into::into).collect();
     area.fork = row.fork.map(Into::into);
     area.collected = row.collected.map(Into::into);
     area.newest_tombstone = row.newest_tombstone.map(Into::into);
@@ -451,6 +462,7 @@ pub(super) fn parse_area(key: &[u8], row: &[u8]) -> Option<(AreaId, Area, bool)>
         cut: cut.into(),
         after: row.cursor_after,
     });
+    area.assume_lineage();
     Some((id, area, row.pending))
 }
 
@@ -476,10 +488,14 @@ mod tests {
         (area.complete, area.unswept, area.damaged) = (true, true, true);
         area.count(b"key", (Position::default(), Some(b"value")));
         area.running.basis = 9;
-        area.lineage.revived = at(8).zip(at(9));
-        area.lineage.leaps.push(Leap {
-            between: (Epoch(1), Epoch(3)),
-            base: Position::new(Epoch(1), 2),
+        area.settled.extend(at(10));
+        area.lineage = Some(Lineage {
+            revived: at(8).zip(at(9)),
+            is_from_failover: true,
+            leaps: vec![Leap {
+                between: (Epoch(1), Epoch(3)),
+                base: Position::new(Epoch(1), 2),
+            }],
         });
         area.cursor = Some(CopyCursor {
             cut: Position::new(Epoch(3), 7),

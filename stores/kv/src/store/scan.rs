@@ -163,7 +163,12 @@ impl ReplicaReader {
     /// See [`super::Store::holds`].
     pub fn holds(&self, record: &Record) -> Result<Option<bool>, StoreError> {
         let version = record.version;
-        match self.get(&record.key)? {
+        let found = self.get(&record.key)?;
+        // For an older term, this replica may hold a divergent record of a former owner instead.
+        if !self.area.is_in_term(version.reign) {
+            return Ok(Some(found.as_ref() == Some(record)));
+        }
+        match found {
             Some(found) if found.version > version => Ok(Some(true)),
             Some(found) if found.version == version => {
                 Ok((found.value == record.value).then_some(true))
@@ -233,17 +238,37 @@ impl ReplicaReader {
 
     /// The records above `from`, or all of them, in any order.
     fn above(self, from: Option<Position>) -> Records {
+        self.select(from, |_| true)
+    }
+
+    /// As [`Self::above`], for the versions that are wanted.
+    fn select(
+        self,
+        from: Option<Position>,
+        is_wanted: impl Fn(Position) -> bool + Send + 'static,
+    ) -> Records {
         if from.is_none() || from < self.area.unindexed {
-            let is_old = move |record: &Record| Some(record.version) <= from;
+            let is_left_out =
+                move |record: &Record| Some(record.version) <= from || !is_wanted(record.version);
             return Box::new(
                 self.records()
-                    .filter(move |record| !record.as_ref().is_ok_and(is_old)),
+                    .filter(move |record| !record.as_ref().is_ok_and(&is_left_out)),
             );
         }
         let visible = uncollected(self.area.collected);
-        let versions = self.parsed(rows::versions_above(self.id, from), rows::parse_version);
+        let versions = self
+            .parsed(rows::versions_above(self.id, from), rows::parse_version)
+            .filter(move |row| !row.as_ref().is_ok_and(|(version, _)| !is_wanted(*version)));
         let records = versions.map(move |row| self.get(&row?.1)?.ok_or_else(|| self.damaged()));
         Box::new(records.filter(visible))
+    }
+
+    /// The records that are in doubt and precede `before`, in any order. It reads no settled record that is indexed.
+    pub fn in_doubt(self, before: Option<Position>) -> Records {
+        let (area, from) = (self.area.clone(), self.area.acknowledged);
+        let is_wanted =
+            move |version| before.is_none_or(|end| version < end) && area.is_in_doubt(version);
+        self.select(from, is_wanted)
     }
 
     /// The keys and versions of the records above `from`.
@@ -411,7 +436,6 @@ pub(super) fn load(engine: &Arc<Handle>) -> engine::Result<(Catalog, BTreeSet<Ar
     )?;
     for area in areas {
         let (id, mut area, pending) = area.ok_or_else(damaged)?;
-        area.assume_lineage();
         if pending && area.role != Role::Dropped {
             if let Some(unindexed) = area.unindexed {
                 area.took(unindexed);

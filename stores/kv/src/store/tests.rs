@@ -18,8 +18,9 @@ mod damage;
 mod directory;
 mod every_file;
 mod failed_sync;
-mod lineage;
+mod positions;
 mod purge;
+mod rewrite;
 mod splits;
 
 const SLOT: Slot = Slot(3);
@@ -651,13 +652,7 @@ fn queued_writes_share_a_disk_sync() {
         let record = put(&format!("k{seq}"), at(1, seq), "v");
         let done = Box::new(move |result: Result<(), StoreError>| answer.send(result).unwrap());
         store
-            .submit(
-                SLOT,
-                Copy::Live,
-                vec![record],
-                Some((Epoch(1), at(1, seq - 1))),
-                done,
-            )
+            .submit(SLOT, vec![record], Some(at(1, seq - 1)), done)
             .unwrap();
     }
     for _ in 0..1_000 {

@@ -13,7 +13,7 @@ use super::{
     catalog::{Area, AreaId, Role, is_collected},
     directory::{Directory, FILE},
     error::catching,
-    merge::{Batch, Fault},
+    merge::{Batch, Fault, Origin},
     progress::Progress,
     read_back::differences,
     released::{self, AREAS, META, RECORDS, SLOT_BITS_KEY},
@@ -261,7 +261,7 @@ fn import(batch: &mut Batch<'_>, piece: &Piece, at: Conversion) -> Result<(), Fa
         let old = area
             .held
             .map(|held| area.settled_before(held, INDEXED_WRITES));
-        batch.take_in(*id, records, old, |_, _| {})?;
+        batch.take_in(*id, records, Origin::Converted, old)?;
     }
     batch.catalog.summary.conversion = Some(at);
     Ok(())

@@ -5,7 +5,8 @@
 //! in the order of submission.
 //!
 //! Jobs that start ownership terms are committed first and without a sync, because their slots accept no
-//! writes meanwhile. The next sync makes them durable, and every write in the new term waits for that.
+//! writes meanwhile. The next sync makes them durable, and every write in the new term waits for that. So are
+//! acknowledged positions, whose loss does no harm.
 
 use std::{
     collections::HashSet,
@@ -21,7 +22,7 @@ use annulus_agent::store::{Record, StoreError};
 use annulus_ring::{Epoch, Slot};
 
 use super::{
-    Shared, StoreFault,
+    Acknowledged, Shared, StoreFault,
     catalog::Catalog,
     in_place::InPlace,
     merge::{Batch, Fault, Merge, Outcome},
@@ -43,8 +44,8 @@ pub(crate) type Done = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 pub(super) enum Work {
     /// Merges records into a replica.
     Merge(Merge),
-    /// Starts a new ownership term in each of these slots.
-    BeginTerms(Vec<(Slot, Epoch)>),
+    /// Changes only the metadata of these slots, in a way that a crash may undo.
+    Unsynced(Vec<Slot>, Other),
     /// Any other operation, as a closure.
     Other(Other),
 }
@@ -53,10 +54,33 @@ pub(super) enum Work {
 pub(super) type Other = Box<dyn FnOnce(&mut Batch<'_>) -> Result<(), Fault> + Send>;
 
 impl Work {
+    /// Starts a new ownership term in each of these slots.
+    pub fn begin_terms(terms: Vec<(Slot, Epoch)>) -> Self {
+        let slots = terms.iter().map(|(slot, _)| *slot).collect();
+        Self::Unsynced(slots, Box::new(move |batch| batch.begin_terms(&terms)))
+    }
+
+    /// Stores owners' acknowledged positions. Skips the replicas that are gone.
+    pub fn acknowledge(slot_bits: u32, positions: Vec<Acknowledged>) -> Self {
+        let slots = positions.iter().map(|known| known.slot).collect();
+        let work = move |batch: &mut Batch<'_>| {
+            if batch.catalog.summary.slot_bits != slot_bits {
+                return Ok(());
+            }
+            for known in positions {
+                if let Some(id) = batch.catalog.find(known.slot, known.copy) {
+                    batch.touch(id).acknowledge(known.term, known.position);
+                }
+            }
+            Ok(())
+        };
+        Self::Unsynced(slots, Box::new(work))
+    }
+
     fn payload_bytes(&self) -> usize {
         match self {
             Self::Merge(merge) => merge.records.iter().map(Record::payload_bytes).sum(),
-            Self::BeginTerms(_) | Self::Other(_) => 0,
+            Self::Unsynced(..) | Self::Other(_) => 0,
         }
     }
 }
@@ -211,9 +235,9 @@ fn run(mut committer: Committer, waiting: &Receiver<Job>) {
                 Err(TryRecvError::Disconnected) => break,
             }
         }
-        // The timer detects a stalled disk. Jobs other than merges, such as doubling the slots, may
+        // The timer detects a stalled disk. Other jobs, such as doubling the slots, may
         // compute for a long time, so for them only the commit is timed.
-        let timed = jobs.iter().all(|job| matches!(job.work, Work::Merge(_)));
+        let timed = jobs.iter().all(|job| !matches!(job.work, Work::Other(_)));
         *shared.committing_since() = timed.then(tokio::time::Instant::now);
         let mut done = committer.execute(jobs);
         *shared.committing_since() = None;
@@ -252,8 +276,8 @@ impl Committer {
     /// # Errors
     /// The error that made the store fail.
     pub fn execute(&mut self, mut jobs: Vec<Job>) -> Result<(), StoreFault> {
-        let terms = take_term_starts(&mut jobs);
-        for (jobs, synced) in [(terms, false), (jobs, true)] {
+        let unsynced = take_unsynced(&mut jobs);
+        for (jobs, synced) in [(unsynced, false), (jobs, true)] {
             if jobs.is_empty() && !(synced && self.sweeping) {
                 continue;
             }
@@ -323,8 +347,8 @@ impl Committer {
     }
 }
 
-/// Removes and returns the jobs that start ownership terms, unless an earlier job may touch their slots.
-fn take_term_starts(jobs: &mut Vec<Job>) -> Vec<Job> {
+/// Removes and returns the jobs that need no sync, unless an earlier job may touch their slots.
+fn take_unsynced(jobs: &mut Vec<Job>) -> Vec<Job> {
     let mut before: HashSet<Slot> = HashSet::new();
     let mut overtakes = true;
     jobs.extract_if(.., |job| match &job.work {
@@ -332,9 +356,11 @@ fn take_term_starts(jobs: &mut Vec<Job>) -> Vec<Job> {
             before.insert(merge.slot);
             false
         }
-        Work::BeginTerms(terms) => {
-            let free = overtakes && terms.iter().all(|(slot, _)| !before.contains(slot));
-            before.extend(terms.iter().map(|(slot, _)| *slot));
+        Work::Unsynced(slots, _) => {
+            let free = overtakes && slots.iter().all(|slot| !before.contains(slot));
+            if !free {
+                before.extend(slots);
+            }
             free
         }
         // This job could touch any slot, so no later job may overtake it.
@@ -373,8 +399,7 @@ fn commit(
         for job in jobs.by_ref() {
             let done = match job.work {
                 Work::Merge(merge) => batch.merge(merge),
-                Work::BeginTerms(terms) => batch.begin_terms(&terms),
-                Work::Other(work) => work(&mut batch),
+                Work::Unsynced(_, work) | Work::Other(work) => work(&mut batch),
             };
             match done {
                 Ok(()) => answers.push((job.done, Ok(()))),
@@ -424,6 +449,7 @@ mod tests {
     use annulus_agent::store::Copy;
 
     use super::*;
+    use crate::store::merge::Origin;
 
     fn job(work: Work) -> Job {
         let done: Done = Box::new(|_| {});
@@ -431,21 +457,12 @@ mod tests {
     }
 
     fn merge(slot: Slot) -> Work {
-        Work::Merge(Merge {
-            slot,
-            copy: Copy::Live,
-            records: Vec::new(),
-            through: None,
-            completes: false,
-            collected: None,
-            cursor: None,
-            acknowledged: None,
-        })
+        Work::Merge(Merge::new(slot, Copy::Live, Vec::new(), Origin::Fetched))
     }
 
     #[test]
     fn starting_an_ownership_term_overtakes_only_the_queued_writes_of_other_slots() {
-        let begin_term = |slot| Work::BeginTerms(vec![(Slot(slot), Epoch(7))]);
+        let begin_term = |slot| Work::begin_terms(vec![(Slot(slot), Epoch(7))]);
         let mut jobs: Vec<Job> = [
             merge(Slot(1)),
             begin_term(2),
@@ -456,9 +473,9 @@ mod tests {
         .into_iter()
         .map(job)
         .collect();
-        let taken = take_term_starts(&mut jobs);
+        let taken = take_unsynced(&mut jobs);
         let slots = taken.iter().map(|job| match &job.work {
-            Work::BeginTerms(terms) => terms[0].0,
+            Work::Unsynced(slots, _) => slots[0],
             Work::Merge(_) | Work::Other(_) => panic!("not the start of a term"),
         });
         assert_eq!(slots.collect::<Vec<_>>(), [Slot(2)]);

@@ -199,12 +199,13 @@ impl Node {
             self.acknowledged(&written.write, deadline).await?;
             return Ok(result);
         }
-        // An earlier owner's disk may hold a head with a higher position, which would undo this one in a later failover.
         let (head, version) = seen;
         let has_failed = latest
             .as_ref()
             .is_some_and(|latest| latest.write.has_failed());
-        if version.is_some_and(|version| version.reign != term.number || has_failed) {
+        // The store may lack a head whose write has failed.
+        let must_write = |head| has_failed || self.store.may_be_revived(head, term.number);
+        if version.is_some_and(must_write) {
             let written = self
                 .write_head(&mut locked, term, head, Kind::Delete, deadline)
                 .await?;
@@ -238,7 +239,7 @@ impl Node {
             .run(term, tag, None, caller, room, move |txn| work(txn))
             .await?;
         let (_, version) = ran.seen;
-        if version.is_some_and(|version| version.reign != term.number) {
+        if version.is_some_and(|head| self.store.may_be_revived(head, term.number)) {
             // Every head of this term includes the one that the closure saw.
             let caller = Caller {
                 stamp: None,

@@ -10,5 +10,6 @@ mod generations;
 mod overload;
 mod paths;
 mod restored_owner;
+mod rewriting;
 mod tags;
 mod tls;

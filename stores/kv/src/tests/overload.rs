@@ -2,7 +2,6 @@
 
 use std::sync::{atomic::Ordering, mpsc};
 
-use annulus_agent::store::Copy;
 use bytes::Bytes;
 use futures::future::join_all;
 use tonic::Request;
@@ -46,7 +45,7 @@ async fn batches_queue_behind_a_stalled_disk_and_all_succeed() {
     let (resume, stalled) = mpsc::channel::<()>();
     let stall = Box::new(move |_| stalled.recv().unwrap_or_default());
     node.store
-        .submit(cluster.slot(&key), Copy::Live, Vec::new(), None, stall)
+        .submit(cluster.slot(&key), Vec::new(), None, stall)
         .unwrap();
 
     let count = WINDOW / MAX_BATCH_ITEMS + 1;

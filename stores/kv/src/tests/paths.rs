@@ -257,34 +257,6 @@ async fn the_old_owner_forwards_a_request_that_arrives_during_a_handover() {
     assert_eq!(client.stats().retried, 0);
 }
 
-/// A new owner resends its last records, because it cannot know which replicas hold them. A needless sync
-/// for them would delay its first write.
-#[tokio::test(flavor = "multi_thread")]
-async fn up_to_date_replicas_need_no_disk_sync_after_a_handover() {
-    let mut cluster = Cluster::start(3, 3).await;
-    let client = cluster.client().await;
-    let key = cluster.key_of(&[0, 1, 2], 0);
-    let slot = cluster.slot(&key);
-    client.put(&key, "v").await.unwrap();
-    cluster.until_all_have(&key, b"v").await;
-    cluster.hand_over(slot, &[1, 0, 2]);
-    let reign = [(slot, cluster.snapshot.epoch)];
-    for node in 0..3 {
-        cluster.node(node).node.store.begin_reign(&reign).unwrap();
-    }
-    let commits = |node: usize| cluster.node(node).node.store.stats().commits.get();
-    let before = [commits(0), commits(2)];
-    // The new owner is last, because it would repeat what a replica rejects under the old epoch.
-    for node in [0, 2, 1] {
-        cluster.adopt(node);
-    }
-    until("both were sent the last record again", || {
-        cluster.node(1).node.metrics.replicated.get() == 2
-    })
-    .await;
-    assert_eq!([commits(0), commits(2)], before);
-}
-
 /// A read admitted under an older epoch blocks the new one, so it must not wait for a hung replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_retries_under_a_new_epoch_without_waiting_for_a_hung_replica() {
@@ -401,10 +373,11 @@ pub(super) fn replicated(cluster: &Cluster, key: &[u8], receiver: &str) -> pb::R
         items: vec![item],
         receiver: receiver.to_owned(),
         sender_endpoint: cluster.owner_endpoint(),
+        acknowledged: Vec::new(),
     }
 }
 
-/// A new owner resends records that may be unacknowledged, and its first write queues behind them.
+/// A restarted owner resends records that may be unacknowledged, and its first write queues behind them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_duplicate_replicated_write_causes_no_disk_sync() {
     let cluster = Cluster::start(3, 3).await;
@@ -421,16 +394,20 @@ async fn a_duplicate_replicated_write_causes_no_disk_sync() {
     assert_eq!(commits[0], commits[1]);
 }
 
-/// A replica in a newer ownership term may lack a record of an older one, and must then store it.
+/// An owner of 0.7.0 sends records of older terms, which a replica may lack below its watermark.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_in_a_newer_ownership_term_still_stores_a_missing_older_record() {
-    let cluster = Cluster::start(3, 3).await;
-    let member = &cluster.node(1).node;
+    let mut cluster = Cluster::start(3, 3).await;
     let key = cluster.key_of(&[0, 1, 2], 0);
+    cluster.next_epoch(&[cluster.slot(&key)], true);
+    cluster.adopt(1);
+    let member = &cluster.node(1).node;
     let newer = [(cluster.slot(&key), Epoch(2))];
     member.store.begin_reign(&newer).unwrap();
-    let request = Request::new(replicated(&cluster, &key, "n1"));
-    let taken = ReplicaService(member.clone()).replicate(request).await;
+    let mut request = replicated(&cluster, &key, "n1");
+    (request.items[0].epoch, request.items[0].reign) = (2, 2);
+    let service = ReplicaService(member.clone());
+    let taken = service.replicate(Request::new(request)).await;
     assert_eq!(taken.unwrap().into_inner().results[0].refused, None);
     assert!(cluster.has(1, &key, b"v"), "acknowledged, and not held");
 }
@@ -518,7 +495,7 @@ async fn a_stale_client_is_served_by_the_owner_and_forwarded_by_others() {
         cluster.adopt(node);
     }
     let written = stale.put(&key, "three").await.unwrap();
-    assert_eq!(written.version, Position::new(Epoch(3), 1));
+    assert_eq!(written.version.reign, Epoch(3));
     assert_eq!(
         stale.get(&key).await.unwrap().value,
         Some(Bytes::from("three"))
@@ -859,10 +836,7 @@ async fn an_owner_replicates_a_write_only_after_storing_it_even_across_an_epoch_
         stalled.send(()).unwrap();
         stall.recv().unwrap_err();
     });
-    (owner
-        .store
-        .submit(slot, Copy::Live, Vec::new(), None, block))
-    .unwrap();
+    (owner.store.submit(slot, Vec::new(), None, block)).unwrap();
     is_stalled.await.unwrap();
     let writing = tokio::spawn({
         let (client, key) = (client.clone(), key.clone());

@@ -31,7 +31,10 @@ impl Batch<'_> {
         }
         for id in staged {
             self.become_role(id, Role::Live);
-            self.jump(id, Position::new(term, 0));
+            // Every replica has verified its records against the owners', so all are settled.
+            let start = Position::new(term, 0);
+            self.jump(id, start);
+            self.touch(id).acknowledge(term, start);
         }
     }
 }

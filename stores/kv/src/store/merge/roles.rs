@@ -81,13 +81,9 @@ impl Batch<'_> {
         }
         for (slot, term) in slots {
             let id = self.find(*slot, Copy::Live)?;
-            let begin = Position::new(*term, 0);
-            let area = self.touch(id);
-            if area.held.is_none_or(|held| held < begin) {
-                area.fork = area.held;
-                area.pin_acknowledged();
+            if self.touch(id).begin_term(*term) {
+                self.forget_cuts_before_watermark(id);
             }
-            self.jump(id, begin);
         }
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use annulus_agent::store::KeyHash;
 
 use super::*;
+use crate::store::{merge::Merge, writer::Work};
 
 const HALVES: [Slot; 2] = [Slot(6), Slot(7)];
 
@@ -83,18 +84,9 @@ fn dropping_one_half_keeps_the_rows_of_the_others() {
 fn a_half_keeps_its_tail_and_its_gap() {
     let (dir, store, mut records) = filled();
     records[0].version = at(1, 502);
-    let (sender, stored) = std::sync::mpsc::channel();
-    let done = Box::new(move |result| sender.send(result).unwrap());
-    store
-        .submit(
-            SLOT,
-            Copy::Live,
-            vec![records[0].clone()],
-            Some((annulus_ring::Epoch(1), at(1, 490))),
-            done,
-        )
-        .unwrap();
-    stored.recv().unwrap().unwrap();
+    let late = vec![records[0].clone()];
+    let merge = Merge::replicated(SLOT, Copy::Live, Epoch(1), late, Some(at(1, 490)));
+    store.writer().wait(Work::Merge(merge)).unwrap();
     split(&store, 3);
     drop(store);
     let store = Store::open(dir.path()).unwrap();

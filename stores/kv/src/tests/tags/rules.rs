@@ -118,7 +118,7 @@ async fn a_transaction_builds_on_a_head_that_is_not_on_disk_yet_although_its_cal
     };
     let store = &rig.cluster.node(0).node.store;
     store
-        .submit(rig.slot, Copy::Live, Vec::new(), None, Box::new(stall))
+        .submit(rig.slot, Vec::new(), None, Box::new(stall))
         .unwrap();
     stalled.await.unwrap();
     for work in [put("b=2"), put("c=3")] {
@@ -209,6 +209,33 @@ async fn a_deposed_owner_does_not_answer_even_with_the_closures_error() {
     rig.write(1, put("a=1")).await;
     let cause = rig.write_briefly(0, |_| Err(Status::not_found("a"))).await;
     assert!(matches!(cause, Cause::Unavailable(_)), "{cause}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_settled_head_of_an_earlier_term_is_written_again_only_while_it_may_be_revived() {
+    let mut rig = Rig::start().await;
+    rig.write(0, put("a=1")).await;
+    for (owner, may_be_revived) in [(1, true), (0, false)] {
+        let store = rig.cluster.node(owner).node.store.clone();
+        let head = rig.head(1 - owner).unwrap().version;
+        store
+            .merge(rig.slot, Copy::Live, Vec::new(), Some(head))
+            .unwrap();
+        let is_settled = || rig.head(owner).is_some() && store.acknowledged(rig.slot) == Some(head);
+        until("the head to be settled", is_settled).await;
+        rig.fail_over(owner, 2);
+        rig.cluster.publish();
+        rig.cluster
+            .node(owner)
+            .guard
+            .assume_compared(!may_be_revived);
+        until("the store to follow", || {
+            store.may_be_revived(head, head.reign.next()) == may_be_revived
+        })
+        .await;
+        assert!(Answer::Read.has(&rig, owner, "a").await);
+        assert_eq!(rig.head(owner).unwrap().version != head, may_be_revived);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
