@@ -17,6 +17,7 @@ mod conversion;
 mod damage;
 mod directory;
 mod every_file;
+mod explore;
 mod failed_sync;
 mod positions;
 mod purge;
