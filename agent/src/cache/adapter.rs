@@ -275,7 +275,7 @@ impl<C: CacheStore> RangeStore for C {
         Ok(())
     }
 
-    fn open_term(&self, _: Slot, _: Epoch) -> Result {
+    fn open_term(&self, _: Slot, _: Epoch, _: bool) -> Result {
         Ok(())
     }
 

@@ -58,6 +58,9 @@ pub use annulus_ring::admission::{
 /// How long a request waits for an epoch that its sender has seen and this node has not.
 pub const BEHIND_WAIT: Duration = Duration::from_millis(500);
 
+/// The first level at which no owner revives records.
+pub(crate) const REWRITE_LEVEL: FeatureLevel = FeatureLevel(9);
+
 /// Permission to run one request under one view. Keep it until the request has finally succeeded or
 /// failed. While it exists, this node does not acknowledge an epoch that changes the slot.
 #[derive(Debug)]
@@ -187,6 +190,7 @@ struct Inner {
     /// Whether the node has had no control stream for longer than `AgentConfig::silence`.
     isolated: AtomicBool,
     feature_level: AtomicU32,
+    may_rewrite: AtomicBool,
     window: Window,
     trust: ArcSwap<Trust>,
     requests: Counter,
@@ -218,6 +222,7 @@ impl EpochGuard {
             terms: ArcSwap::from_pointee(RingPolicy::default()),
             isolated: AtomicBool::new(false),
             feature_level: AtomicU32::new(FeatureLevel::FIRST.0),
+            may_rewrite: AtomicBool::new(false),
             window: Window::default(),
             trust: ArcSwap::default(),
             requests: Counter::default(),
@@ -260,6 +265,20 @@ impl EpochGuard {
         self.inner
             .feature_level
             .fetch_max(level.0, Ordering::Relaxed);
+        self.follow_level(level);
+    }
+
+    /// The last argument of [`RangeStore::open_term`](crate::RangeStore::open_term). False below feature level 9, where
+    /// a later owner may be of 0.7.0. It would serve a newer value at a position below the rewritten record's.
+    #[must_use]
+    pub fn may_rewrite(&self) -> bool {
+        self.inner.may_rewrite.load(Ordering::Relaxed)
+    }
+
+    /// Takes the leader's level, which falls if the servers are restored from an older backup.
+    pub(crate) fn follow_level(&self, level: FeatureLevel) {
+        let may_rewrite = level >= REWRITE_LEVEL;
+        self.inner.may_rewrite.store(may_rewrite, Ordering::Relaxed);
     }
 
     /// Whether the ring is exclusive. False until the first view arrives.

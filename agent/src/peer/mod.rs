@@ -75,7 +75,7 @@ impl Shared {
         if self.guard.is_cache() {
             return Ok(());
         }
-        store.open_term(slot, term)
+        store.open_term(slot, term, self.guard.may_rewrite())
     }
 }
 

@@ -251,10 +251,13 @@ pub trait RangeStore: Send + Sync + 'static {
     /// **The store must call it too, before it serves or replicates anything of the slot in a term,** and then treat the
     /// new records as unacknowledged writes. It may take several commits. A cache does nothing.
     ///
+    /// Pass [`EpochGuard::may_rewrite`](crate::EpochGuard::may_rewrite). If that is false, the records keep their positions.
+    /// After any call has succeeded, later ones for that term change nothing until the store restarts.
+    ///
     /// # Errors
     /// [`StoreError::Missing`], [`StoreError::Damaged`], [`StoreError::NoSpace`], and [`StoreError::NotThere`] if the
     /// watermark is in another term. The slot then stays closed, but must still answer [`RangeStore::tail`].
-    fn open_term(&self, slot: Slot, term: Epoch) -> Result<(), StoreError>;
+    fn open_term(&self, slot: Slot, term: Epoch, may_rewrite: bool) -> Result<(), StoreError>;
 
     /// Makes the session's staging replicas live. A slot with only a live replica is already promoted.
     ///
@@ -308,7 +311,7 @@ pub trait RangeStore: Send + Sync + 'static {
     /// The position up to which a peer with this `watermark` is sure to hold all of this replica's records.
     /// It must not block, or be above `watermark`. Tails begin there.
     ///
-    /// Only a store that has run without [`RangeStore::open_term`] needs a lower one than the default, and only while
+    /// Only a store that runs, or has run, below feature level 9 needs a lower one than the default, and only while
     /// [`EpochGuard::may_hold_revived_records`](crate::EpochGuard::may_hold_revived_records).
     fn common_position(&self, _slot: Slot, _copy: Copy, watermark: Position) -> Position {
         watermark

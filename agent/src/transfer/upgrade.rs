@@ -16,12 +16,12 @@ use tracing::{debug, info, warn};
 use super::catch_up::{AT_ONCE, compare_one};
 use crate::{
     context::Shared,
-    guard::{NodeView, trust::shared_slots},
+    guard::{NodeView, REWRITE_LEVEL, trust::shared_slots},
     types::directive::Directive,
 };
 
 /// The first level at which no node of such a release is left.
-const ALL_UPGRADED: u32 = 9;
+const ALL_UPGRADED: u32 = REWRITE_LEVEL.0;
 
 /// How far the cluster's upgrade has come, according to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -354,12 +354,12 @@ impl RangeStore for Broken {
         }
     }
 
-    fn open_term(&self, slot: Slot, term: Epoch) -> Result<(), StoreError> {
+    fn open_term(&self, slot: Slot, term: Epoch, may_rewrite: bool) -> Result<(), StoreError> {
         let fork = self.store().fork(slot)?.unwrap_or_default();
         self.store().rewrite(slot, term, |version, is_tombstone| {
             let is_kept = (self.has(Bug::RewritesOnlyValues) && is_tombstone)
                 || (self.has(Bug::TrustsOldRecords) && version.reign < fork.reign);
-            !is_kept
+            !is_kept && (may_rewrite || self.has(Bug::AlwaysRewrites))
         })
     }
 

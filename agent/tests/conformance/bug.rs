@@ -59,6 +59,7 @@ pub enum Bug {
     GivesUpBeforeTheWatermark,
     RewritesOnlyValues,
     TrustsOldRecords,
+    AlwaysRewrites,
     TakesLateTails,
     FinishAlwaysCompletes,
     FinishHidesErrors,

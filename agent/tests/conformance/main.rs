@@ -77,6 +77,7 @@ const TABLE: &[(Bug, &str)] = &[
     (Bug::GivesUpBeforeTheWatermark, "crash_inside_each_call"),
     (Bug::RewritesOnlyValues, "open_term_rewrites_records_in_doubt"),
     (Bug::TrustsOldRecords, "fetched_record_is_in_doubt"),
+    (Bug::AlwaysRewrites, "open_term_rewrites_only_if_allowed"),
     (Bug::TakesLateTails, "late_tail_is_refused"),
     (Bug::SplitsBlindly, "split_deals_out"),
     (Bug::SplitsLiveCopiesAlone, "split_is_of_every_copy"),

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use annulus_agent::{Copy, Intent, ReplicaStamp};
 use annulus_proto::v1;
-use annulus_ring::{Epoch, Generation, Position, SessionId, Step};
+use annulus_ring::{Epoch, FeatureLevel, Generation, Position, SessionId, Step};
 
 use crate::{
     SLOT,
@@ -151,7 +151,26 @@ async fn a_copy_learns_which_records_are_unacknowledged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_record_in_doubt_leaves_a_new_owner_at_its_old_position() {
+    let (position, term) = position_after_failover(FeatureLevel::NEWEST.0).await;
+    assert_eq!(position, Position::new(term, 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_owner_rewrites_nothing_while_a_later_one_may_revive_records() {
+    let (position, term) = position_after_failover(8).await;
+    assert!(position.reign < term, "{position}");
+}
+
+/// The position at which a follower receives the successor's record in doubt, and the successor's term.
+async fn position_after_failover(level: u32) -> (Position, Epoch) {
     let ring = Ring::of_three().await;
+    let directive = v1::Directive {
+        feature_level: level,
+        ..Default::default()
+    };
+    ring.leader.direct("b", directive);
+    let may_rewrite = || ring.node("b").guard.may_rewrite();
+    eventually("the level", || may_rewrite() == (level > 8)).await;
     let (successor, follower) = (ring.node("b"), ring.node("c"));
     let settled = ring.nodes.write("a", SLOT, "settled", Some("1")).await.ok();
     let version = |node, key: &str| live(node, SLOT).get(key.as_bytes()).map(|(at, _)| *at);
@@ -160,8 +179,8 @@ async fn no_record_in_doubt_leaves_a_new_owner_at_its_old_position() {
     *successor.store.doubted_above.lock().unwrap() = settled;
     let term = Epoch(ring.fail_over(1, "b", "c").await);
     eventually("the repair", || version(follower, "k").is_some()).await;
-    assert_eq!(version(follower, "k"), Some(Position::new(term, 1)));
     assert_eq!(version(follower, "settled"), settled);
+    (version(follower, "k").unwrap(), term)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -25,6 +25,7 @@ struct Area {
     floor: Option<Position>,
     watermark: Option<Position>,
     fork: Option<Position>,
+    opened: Option<Epoch>,
     attempt: u32,
     complete: bool,
     cursor: Option<CopyCursor>,
@@ -201,7 +202,7 @@ impl MemoryStore {
     }
 
     /// Gives new positions to the records from before `term` that are in doubt, by their version and whether they
-    /// are tombstones.
+    /// are tombstones. Only a term's first call does anything.
     pub fn rewrite(
         &self,
         slot: Slot,
@@ -209,6 +210,9 @@ impl MemoryStore {
         is_in_doubt: impl Fn(Position, bool) -> bool,
     ) -> Result<(), StoreError> {
         self.with(slot, Copy::Live, |area| {
+            if area.opened.replace(term) == Some(term) {
+                return Ok(());
+            }
             for (key, (version, value)) in area.at(None) {
                 if version.reign < term && is_in_doubt(version, value.is_none()) {
                     let last = area.watermark.unwrap_or_default();
@@ -727,10 +731,10 @@ impl RangeStore for MemoryStore {
         })
     }
 
-    fn open_term(&self, slot: Slot, term: Epoch) -> Result<(), StoreError> {
+    fn open_term(&self, slot: Slot, term: Epoch, may_rewrite: bool) -> Result<(), StoreError> {
         let doubted_above = *self.doubted_above.lock().unwrap();
         self.rewrite(slot, term, |version, _| {
-            doubted_above.is_some_and(|settled| settled < version)
+            may_rewrite && doubted_above.is_some_and(|settled| settled < version)
         })
     }
 

@@ -16,6 +16,12 @@ impl Adopter {
             return Ok(());
         };
         self.record_level(directive.feature_level).await;
+        // A successor gets its batch in a directive, so it rewrites if any earlier owner has.
+        if directive.feature_level > 0 {
+            self.shared
+                .guard
+                .follow_level(FeatureLevel(directive.feature_level));
+        }
         let Some(Current { view, own }) = self.current.clone() else {
             return Ok(());
         };

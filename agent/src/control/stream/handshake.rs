@@ -253,6 +253,9 @@ impl ControlStream {
                 .map_err(StepError::from)?;
         }
         self.shared.guard.raise_feature_level(FeatureLevel(format));
+        self.shared
+            .guard
+            .follow_level(FeatureLevel(welcome.feature_level));
         if format > known.format {
             info!(
                 level = format,

@@ -201,6 +201,7 @@ pub const CHECKS: &[Check] = &[
     check("strays_go_with_the_watermark", "give_up_through discards the given records and raises the watermark", divergent::discards_and_enters_term),
     check("open_term_rewrites_records_in_doubt", "open_term gives the owner's own and fetched records in doubt new positions, once", rewrite::own_and_fetched_records),
     check("fetched_record_is_in_doubt", "a record from a sealed tail is in doubt whatever its position, even after a crash", rewrite::records_below_the_acknowledged_position),
+    check("open_term_rewrites_only_if_allowed", "a term that has opened without rewriting keeps its records' positions", rewrite::only_if_allowed),
     check("late_tail_is_refused", "a sealed tail is rejected with NotThere once a later term has begun", rewrite::refuses_late_tails),
     check("split_deals_out", "a split moves each record and tombstone to its key's half and deletes staging replicas", splits::distributes_records),
     check("split_is_of_every_copy", "retained replicas are split as live ones are", splits::of_every_copy),

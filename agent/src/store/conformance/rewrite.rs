@@ -24,12 +24,15 @@ pub(super) fn own_and_fetched_records(bench: &Bench<'_>) -> Done {
     let own = found(&*store, "own")?;
     same("after begin_reign alone", Some((Epoch(1), bytes("v"))), own)?;
     for _ in 0..2 {
-        store.open_term(SLOT, Epoch(2))?;
+        store.open_term(SLOT, Epoch(2), true)?;
         let own = found(&*store, "own")?;
         same("the owner's own write", Some((Epoch(2), bytes("v"))), own)?;
-        let fetched = found(&*store, "fetched")?;
-        same("the fetched tombstone", Some((Epoch(2), None)), fetched)?;
-        same("the last position", at(2, 2), store.last_position(SLOT)?)?;
+        same("the deleted key", None, store.read(SLOT, b"fetched")?)?;
+        same(
+            "the position after a value and a tombstone",
+            at(2, 2),
+            store.last_position(SLOT)?,
+        )?;
     }
     Ok(())
 }
@@ -47,10 +50,26 @@ pub(super) fn records_below_the_acknowledged_position(bench: &Bench<'_>) -> Done
     store.merge_sealed(SealedTail::new(SLOT, Epoch(2), tail, None))?;
     let store = opened(bench.lab().crash(store, &dir))?;
     store.begin_reign(&[(SLOT, Epoch(3))])?;
-    store.open_term(SLOT, Epoch(3))?;
+    store.open_term(SLOT, Epoch(3), true)?;
     // Whether the record itself survives the crash is another check's subject.
     let old = found(&*store, "k")?.filter(|(term, _)| *term < Epoch(3));
     same("a fetched record at its old position", None, old)
+}
+
+pub(super) fn only_if_allowed(bench: &Bench<'_>) -> Done {
+    let store = bench.live()?;
+    store.write(SLOT, b"own", Some(b"v"))?;
+    store.begin_reign(&[(SLOT, Epoch(2))])?;
+    // The cluster is finalized after the term has opened.
+    for may_rewrite in [false, true] {
+        store.open_term(SLOT, Epoch(2), may_rewrite)?;
+        same(
+            "the record",
+            Some((Epoch(1), bytes("v"))),
+            found(&*store, "own")?,
+        )?;
+    }
+    Ok(())
 }
 
 pub(super) fn refuses_late_tails(bench: &Bench<'_>) -> Done {

@@ -122,8 +122,8 @@ impl Node {
             self.store.settle_unfinished_copy(slot, term).await?;
         } else if !self.store.is_open(slot, term) {
             // The call outlives a canceled request, and the slots must not be renumbered under it.
-            let in_flight = admission.clone();
-            let open = move |store: &Store| store.open_term(in_flight.slot, term);
+            let (in_flight, may_rewrite) = (admission.clone(), self.guard.may_rewrite());
+            let open = move |store: &Store| store.open_term(in_flight.slot, term, may_rewrite);
             self.store.read(open).await?;
         }
         if self.store.is_settled(slot) {

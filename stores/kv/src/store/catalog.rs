@@ -122,7 +122,7 @@ pub(super) struct Area {
     pub acknowledged: Option<Position>,
     /// For later terms, in order: the position up to which a failover has found each term's records settled.
     pub settled: Vec<Position>,
-    /// The term for which this process has rewritten the records in doubt. It is not stored.
+    /// The term for which this process has dealt with the records in doubt. It is not stored.
     pub rewritten: Option<Epoch>,
     pub lineage: Option<Lineage>,
     pub extent: Extent,

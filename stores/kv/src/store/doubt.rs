@@ -81,7 +81,7 @@ impl Area {
         true
     }
 
-    /// Whether the owner of `term` has no gap, and no record of an earlier term in doubt.
+    /// Whether the owner of `term` has no gap, and no record that it has yet to rewrite.
     pub fn is_open(&self, term: Epoch) -> bool {
         let is_rewritten =
             self.rewritten == Some(term) || self.acknowledged >= Some(Position::new(term, 0));

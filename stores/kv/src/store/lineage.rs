@@ -1,4 +1,4 @@
-//! Protects the records that owners of 0.7.0 and earlier have *revived*. No I/O.
+//! Protects the records that owners have *revived* below feature level 9. No I/O.
 //!
 //! Such an owner served an earlier term's unacknowledged record at its old position, below the watermarks of the
 //! replicas that were in the terms between. While such records may exist, a watermark proves equal records only

@@ -172,8 +172,8 @@ impl RangeStore for Store {
         self.writer().wait(Work::begin_terms(slots.to_vec()))
     }
 
-    fn open_term(&self, slot: Slot, term: Epoch) -> Result<(), StoreError> {
-        self.rewrite(slot, term)
+    fn open_term(&self, slot: Slot, term: Epoch, may_rewrite: bool) -> Result<(), StoreError> {
+        self.rewrite(slot, term, may_rewrite)
     }
 
     fn split(&self, bits: u8, slot_of: SlotOf) -> Result<(), StoreError> {

@@ -21,8 +21,13 @@ const COMMIT_BYTES: usize = 4 << 20;
 
 impl Store {
     /// See [`annulus_agent::RangeStore::open_term`]. Several callers may run this at once.
-    pub(super) fn rewrite(&self, slot: Slot, term: Epoch) -> Result<(), StoreError> {
-        let Some(mut left) = self.begin_rewrite(slot, term)? else {
+    pub(super) fn rewrite(
+        &self,
+        slot: Slot,
+        term: Epoch,
+        may_rewrite: bool,
+    ) -> Result<(), StoreError> {
+        let Some(mut left) = self.begin_rewrite(slot, term, may_rewrite)? else {
             return Ok(());
         };
         while !self.rewrite_some(slot, term, &mut left, COMMIT_RECORDS)? {}
@@ -34,6 +39,7 @@ impl Store {
         &self,
         slot: Slot,
         term: Epoch,
+        may_rewrite: bool,
     ) -> Result<Option<Peekable<Records>>, StoreError> {
         if self.is_open(slot, term) {
             return Ok(None);
@@ -41,6 +47,10 @@ impl Store {
         let needs_correction = |area: &Area| area.pending() || area.began_with_unreached_position();
         if self.live(slot, needs_correction)? {
             self.wait_unsynced(slot, move |batch| batch.prepare_rewrite(slot, term))?;
+        }
+        if !may_rewrite {
+            let none: Records = Box::new(std::iter::empty());
+            return Ok(Some(none.peekable()));
         }
         let before = Some(Position::new(term, 0));
         Ok(Some(
@@ -137,6 +147,10 @@ impl Batch<'_> {
         is_last: bool,
     ) -> Result<(), Fault> {
         let (id, mut last) = self.owned(slot, term)?;
+        // Another caller has opened the term, and the positions now come from the write path.
+        if self.touch(id).is_open(term) {
+            return Ok(());
+        }
         for mut record in records {
             if self.version_of(id, &record.key)? == Some(record.version) {
                 last.seq += 1;

@@ -138,10 +138,6 @@ impl Cluster {
                 .slots()
                 .filter(|slot| table.list(*slot).contains(&handle))
                 .collect();
-            if tags.is_some() {
-                node.guard
-                    .raise_feature_level(annulus_ring::FeatureLevel::NEWEST);
-            }
             if tags == Some(true) {
                 let lookup = Lookup::compile(Arc::new(cluster.snapshot.clone())).unwrap();
                 let view = NodeView {
@@ -172,6 +168,7 @@ impl Cluster {
             self.snapshot.ring.clone(),
             node_id(handle),
         ));
+        guard.raise_feature_level(annulus_ring::FeatureLevel::NEWEST);
         // A killed node's handlers and writer thread may hold the file a moment longer.
         let store = std::sync::OnceLock::new();
         until("the store opens", || {

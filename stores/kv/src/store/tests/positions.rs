@@ -46,7 +46,7 @@ fn an_owner_closes_the_gap_that_an_older_release_left() {
     store.merge(SLOT, Copy::Live, records, None).unwrap();
     drop(store);
     let store = Store::open(dir.path()).unwrap();
-    store.open_term(SLOT, Epoch(1)).unwrap();
+    store.open_term(SLOT, Epoch(1), true).unwrap();
     assert_eq!(store.last_position(SLOT).unwrap(), at(1, 3));
 }
 

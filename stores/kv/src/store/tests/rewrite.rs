@@ -19,7 +19,7 @@ fn collect_tail(store: &Store, term: u64, records: Vec<Record>, acknowledged: Op
 /// Takes the slot over in `term`, and returns the keys that got a position in it.
 fn rewritten_keys(store: &Store, term: u64) -> Vec<Bytes> {
     store.begin_reign(&[(SLOT, Epoch(term))]).unwrap();
-    store.open_term(SLOT, Epoch(term)).unwrap();
+    store.open_term(SLOT, Epoch(term), true).unwrap();
     let records = store.unconfirmed(SLOT).unwrap();
     assert_eq!(records, store.above(SLOT, Some(at(term, 0))).unwrap());
     let mut keys: Vec<_> = records.into_iter().map(|record| record.key).collect();
@@ -146,7 +146,7 @@ fn a_copy_doubts_what_its_owner_had_not_had_acknowledged() {
 fn a_rewrite_that_a_restart_interrupts_leaves_the_slot_closed_and_continues() {
     let (dir, store) = briefly_returned();
     store.begin_reign(&[(SLOT, Epoch(3))]).unwrap();
-    let mut left = store.begin_rewrite(SLOT, Epoch(3)).unwrap().unwrap();
+    let mut left = store.begin_rewrite(SLOT, Epoch(3), true).unwrap().unwrap();
     assert!(!store.rewrite_some(SLOT, Epoch(3), &mut left, 1).unwrap());
     drop(left);
     let store = reopen(dir.path(), store);
@@ -156,17 +156,16 @@ fn a_rewrite_that_a_restart_interrupts_leaves_the_slot_closed_and_continues() {
 }
 
 #[test]
-fn a_slower_opener_does_not_undo_a_write_that_followed_the_opening() {
-    let (_dir, store) = briefly_returned();
-    store.begin_reign(&[(SLOT, Epoch(3))]).unwrap();
-    let mut left = store.begin_rewrite(SLOT, Epoch(3)).unwrap().unwrap();
-    store.open_term(SLOT, Epoch(3)).unwrap();
-    let newer = put("stranded", at(3, 3), "newer");
-    let write = Merge::own(SLOT, vec![newer.clone()], None);
-    store.writer().wait(Work::Merge(write)).unwrap();
-    assert!(store.rewrite_some(SLOT, Epoch(3), &mut left, 10).unwrap());
-    assert_eq!(store.get(SLOT, b"stranded").unwrap(), Some(newer));
-    assert_eq!(store.last_position(SLOT).unwrap(), at(3, 3));
+fn a_slower_opener_changes_nothing_in_a_term_that_is_open() {
+    for may_rewrite in [false, true] {
+        let (_dir, store) = briefly_returned();
+        store.begin_reign(&[(SLOT, Epoch(3))]).unwrap();
+        let mut left = store.begin_rewrite(SLOT, Epoch(3), true).unwrap().unwrap();
+        store.open_term(SLOT, Epoch(3), may_rewrite).unwrap();
+        let opened = store.above(SLOT, None).unwrap();
+        assert!(store.rewrite_some(SLOT, Epoch(3), &mut left, 10).unwrap());
+        assert_eq!(store.above(SLOT, None).unwrap(), opened);
+    }
 }
 
 #[test]
@@ -177,8 +176,8 @@ fn a_damaged_record_in_doubt_keeps_only_its_own_slot_closed() {
     let terms = [(SLOT, Epoch(3)), (other, Epoch(3))];
     store.begin_reign(&terms).unwrap();
     super::positions::damage(&store, "stranded");
-    let opened = store.open_term(SLOT, Epoch(3));
+    let opened = store.open_term(SLOT, Epoch(3), true);
     assert!(matches!(opened, Err(StoreError::Damaged { .. })));
     assert!(!store.is_open(SLOT, Epoch(3)));
-    store.open_term(other, Epoch(3)).unwrap();
+    store.open_term(other, Epoch(3), true).unwrap();
 }

@@ -42,7 +42,7 @@ pub struct Bounds {
     moves: bool,
     /// A write can be a delete, whose tombstone can be collected.
     deletes: bool,
-    /// Any owner can be of 0.7.0, until the comparison has passed.
+    /// The cluster starts at feature level 8, is finalized, and compares its replicas.
     upgrades: bool,
 }
 
@@ -291,11 +291,21 @@ fn four_terms_during_an_upgrade() {
 
 #[test]
 #[ignore = "long(kv, optimized)"]
+fn restarts_during_an_upgrade() {
+    explore(Bounds {
+        faults: 1,
+        upgrades: true,
+        restarts: true,
+        ..Bounds::new(3, 1, 2, 3)
+    });
+}
+
+#[test]
+#[ignore = "long(kv, optimized)"]
 fn aborted_failovers_during_an_upgrade() {
     explore(Bounds {
         upgrades: true,
         breaks_tails: true,
-        publishes: true,
         ..Bounds::new(3, 1, 1, 4)
     });
 }

@@ -62,8 +62,8 @@ pub enum Call {
     Replicate(Epoch, Entry, Option<Position>),
     Acknowledge(Epoch, Position),
     BeginTerm(Epoch),
-    /// One commit of up to this many records.
-    Rewrite(Epoch, u8),
+    /// One commit of up to this many records, or of none below feature level 9.
+    Rewrite(Epoch, u8, bool),
     /// Stores all records of the owner's tail, or the one with this index.
     Merge(TailId, Option<u8>),
     /// The same for a replica that has sealed this term.
@@ -304,12 +304,14 @@ impl Replicas {
                 store.writer().wait(Work::acknowledge(0, vec![known]))
             }
             Call::BeginTerm(term) => store.begin_reign(&[(SLOT, term)]),
-            Call::Rewrite(term, limit) => match store.begin_rewrite(SLOT, term)? {
-                Some(mut left) => store
-                    .rewrite_some(SLOT, term, &mut left, limit.into())
-                    .map(drop),
-                None => Ok(()),
-            },
+            Call::Rewrite(term, limit, is_finalized) => {
+                match store.begin_rewrite(SLOT, term, is_finalized)? {
+                    Some(mut left) => store
+                        .rewrite_some(SLOT, term, &mut left, limit.into())
+                        .map(drop),
+                    None => Ok(()),
+                }
+            }
             Call::Merge(tail, only) => store.merge(SLOT, copy, records(tail, only), None),
             Call::MergeSealed(term, tail, only) => {
                 let known = self.tail(tail).header.acknowledged;

@@ -85,8 +85,8 @@ pub struct Slot {
     highest: Position,
     pub observed: Observed,
     pub moving: Move,
-    /// Whether the owner revives records instead of rewriting them, as 0.7.0 does.
-    pub revives: bool,
+    /// Until then, an owner revives records instead of rewriting them.
+    pub is_finalized: bool,
     pub has_lineage: bool,
     pub faults: u8,
 }
@@ -122,7 +122,7 @@ impl Slot {
             highest: Position::new(term, 0),
             observed: Observed::default(),
             moving: Move::NotBegun,
-            revives: false,
+            is_finalized: !bounds.upgrades,
             has_lineage: bounds.upgrades,
             faults: 0,
         };
@@ -136,7 +136,12 @@ impl Slot {
         let nodes = self.nodes.iter().map(|node| hasher.hash_one(node));
         let nodes = nodes.fold(0, u64::wrapping_add);
         let term = (self.term, &self.process, &self.sent, self.highest);
-        let flags = (self.moving, self.revives, self.has_lineage, self.faults);
+        let flags = (
+            self.moving,
+            self.is_finalized,
+            self.has_lineage,
+            self.faults,
+        );
         hasher.hash_one((nodes, term, self.observed, flags))
     }
 
@@ -148,7 +153,7 @@ impl Slot {
     /// Whether the owner's store serves its peers.
     pub fn is_rewritten(&self, replicas: &Replicas) -> bool {
         let owner = replicas.get(self.nodes[self.owner()].replica);
-        self.revives || owner.area.is_open(self.term)
+        owner.area.is_open(self.term)
     }
 
     fn call(&mut self, replicas: &mut Replicas, node: usize, call: Call) -> bool {
@@ -193,7 +198,7 @@ impl Slot {
         self.faults += u8::from(step.is_fault());
         match step {
             Step::Write { key, is_delete } => {
-                // Tombstones have no number, and with 0.7.0 a tag's head needs a rule of its own.
+                // Tombstones have no number, and a revived head of a tag needs a rule of its own.
                 let has_base = !bounds.deletes && !bounds.upgrades;
                 let base = has_base.then(|| self.newest_write(replicas, key));
                 self.assign(key, is_delete, base)?;
@@ -243,17 +248,13 @@ impl Slot {
             Step::FetchSealed { node, source, only } => {
                 self.fetch_sealed(replicas, node.into(), source.into(), Some(only));
             }
-            Step::FailOver {
-                to,
-                sources,
-                revives,
-            } => {
+            Step::FailOver { to, sources } => {
                 for source in (0..self.nodes.len()).filter(|node| sources >> node & 1 == 1) {
                     self.fetch_sealed(replicas, to.into(), source, None);
                 }
-                self.begin_term(replicas, to.into(), revives);
+                self.begin_term(replicas, to.into());
             }
-            Step::HandOver { to, revives } => self.begin_term(replicas, to.into(), revives),
+            Step::HandOver { to } => self.begin_term(replicas, to.into()),
             Step::Restart { node } => self.restart(replicas, node.into(), Call::Restart),
             Step::CutPower { node } => self.restart(replicas, node.into(), Call::CutPower),
             Step::Rebuild { node } => {
@@ -279,6 +280,7 @@ impl Slot {
                 let floor = area.newest_tombstone.unwrap();
                 self.call(replicas, owner, Call::Collect(floor));
             }
+            Step::Finalize => self.is_finalized = true,
             Step::EndLineage => {
                 self.has_lineage = false;
                 for node in 0..self.nodes.len() {
@@ -353,7 +355,11 @@ impl Slot {
     fn rewrite(&mut self, replicas: &mut Replicas, limit: u8) -> Result<(), Violation> {
         let owner = self.owner();
         let before = self.nodes[owner].replica;
-        if !self.call(replicas, owner, Call::Rewrite(self.term, limit)) {
+        if !self.call(
+            replicas,
+            owner,
+            Call::Rewrite(self.term, limit, self.is_finalized),
+        ) {
             return Err("a healthy owner cannot open its term");
         }
         let mut added = replicas.get(self.nodes[owner].replica).records.clone();
@@ -417,14 +423,15 @@ impl Slot {
         self.call(replicas, node, Call::MergeSealed(self.term, tail, only));
     }
 
-    fn begin_term(&mut self, replicas: &mut Replicas, successor: usize, revives: bool) {
+    fn begin_term(&mut self, replicas: &mut Replicas, successor: usize) {
         let former = self.owner();
         self.nodes[former].role = Role::Follower;
         self.nodes[successor].role = Role::Owner;
         self.term = self.term.next();
         self.call(replicas, successor, Call::BeginTerm(self.term));
         self.highest = Position::new(self.term, 0);
-        (self.process, self.sent, self.revives) = (Process::default(), Vec::new(), revives);
+        self.process = Process::default();
+        self.sent.clear();
         for node in &mut self.nodes {
             (node.holds, node.repair) = (0, None);
             // An unfinished copy starts again.

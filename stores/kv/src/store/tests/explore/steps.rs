@@ -56,11 +56,9 @@ pub enum Step {
         to: u8,
         /// One bit for each node whose tail is collected.
         sources: u8,
-        revives: bool,
     },
     HandOver {
         to: u8,
-        revives: bool,
     },
     Restart {
         node: u8,
@@ -79,7 +77,9 @@ pub enum Step {
     Switch,
     /// The owner raises the collection floor.
     Collect,
-    /// The comparison after an upgrade passes.
+    /// The cluster reaches feature level 9.
+    Finalize,
+    /// The comparison at that level passes.
     EndLineage,
 }
 
@@ -234,19 +234,10 @@ impl Slot {
         let needed = (bounds.replicas - bounds.quorum()) as u32;
         let is_quiet =
             self.process.sequencer.pending().is_empty() && self.process.queued.is_empty();
-        for revives in [false, true] {
-            if revives && !self.has_lineage {
-                continue;
-            }
-            let sets = (0..=able).filter(|set| set & !able == 0 && set.count_ones() == needed);
-            steps.extend(sets.map(|sources| Step::FailOver {
-                to,
-                sources,
-                revives,
-            }));
-            if is_quiet && held >= Some(self.last_position(replicas)) {
-                steps.push(Step::HandOver { to, revives });
-            }
+        let sets = (0..=able).filter(|set| set & !able == 0 && set.count_ones() == needed);
+        steps.extend(sets.map(|sources| Step::FailOver { to, sources }));
+        if is_quiet && held >= Some(self.last_position(replicas)) {
+            steps.push(Step::HandOver { to });
         }
     }
 
@@ -281,7 +272,9 @@ impl Slot {
         if bounds.deletes && own.area.newest_tombstone > own.area.collected && are_equal() {
             steps.push(Step::Collect);
         }
-        if self.has_lineage && !self.revives && self.is_rewritten(replicas) && are_equal() {
+        if !self.is_finalized {
+            steps.push(Step::Finalize);
+        } else if self.has_lineage && self.is_rewritten(replicas) && are_equal() {
             steps.push(Step::EndLineage);
         }
     }
