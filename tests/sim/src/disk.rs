@@ -35,6 +35,8 @@ struct DiskState {
     syncs: u32,
     /// Whether the store must take the disk as full.
     is_full: bool,
+    /// Whether the store must refuse some writes.
+    fails_commits: bool,
 }
 
 impl DiskState {
@@ -143,6 +145,17 @@ impl Disk {
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.state().is_full
+    }
+
+    /// Makes the store refuse the writes of some keys, or ends that.
+    pub fn set_fails_commits(&self, fails: bool) {
+        self.state().fails_commits = fails;
+    }
+
+    /// See [`Self::set_fails_commits`].
+    #[must_use]
+    pub fn fails_commits(&self) -> bool {
+        self.state().fails_commits
     }
 
     /// Everything that was synced.

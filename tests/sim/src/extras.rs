@@ -1,4 +1,4 @@
-//! Which of small pages, a small Raft log, damaged records and exports a seed adds to its run.
+//! Which of small pages, a small Raft log, damaged records, exports and overlapping phases a seed adds to its run.
 
 use annulus_agent::simulated;
 
@@ -18,10 +18,12 @@ pub struct Extras {
     pub damages: bool,
     /// Whether a client exports the ring.
     pub exports: bool,
+    /// Whether short faults continue while the long one begins.
+    pub overlaps_phases: bool,
 }
 
 impl Extras {
-    /// Chooses a seed's extras. They repeat every three or seven seeds, so they meet every ring and incident.
+    /// Chooses a seed's extras. They repeat every 3, 7 or 13 seeds, so they meet every ring and incident.
     #[must_use]
     pub fn of(seed: u64, layouts: Layouts, incident: Incident) -> Self {
         let kind = seed % 7;
@@ -31,6 +33,7 @@ impl Extras {
             max_log_bytes: seed.is_multiple_of(3).then_some(1_024 << (seed / 3 % 5)),
             damages: matches!(kind, 2..=4) && survives_damage,
             exports: matches!(kind, 1 | 3 | 6) && !layouts.is_cache(),
+            overlaps_phases: matches!(seed % 13, 3..7),
         }
     }
 

@@ -50,11 +50,15 @@ pub enum Fault {
     StalledDisk(String, Duration),
     /// A node is killed, and its directory is replaced by its backup.
     OldDirectory(String),
+    /// A node's store refuses some writes, although its disk and its terms go on.
+    FailedCommits(String),
+    /// A node with a slow disk reaches no server until its safety window has expired, but keeps its slots.
+    LapsedLease(String),
 }
 
 impl Fault {
     /// Every result of [`Self::kind`].
-    pub const KINDS: [&str; 21] = [
+    pub const KINDS: [&str; 23] = [
         "partition",
         "one-way partition",
         "isolated",
@@ -76,6 +80,8 @@ impl Fault {
         "no outbound calls",
         "stalled disk",
         "restored backup",
+        "failed commits",
+        "lapsed lease",
     ];
 
     /// Returns the fault's kind, for statistics.
@@ -103,6 +109,8 @@ impl Fault {
             Self::NoOutbound(_) => "no outbound calls",
             Self::StalledDisk(..) => "stalled disk",
             Self::OldDirectory(_) => "restored backup",
+            Self::FailedCommits(_) => "failed commits",
+            Self::LapsedLease(_) => "lapsed lease",
         }
     }
 
@@ -132,6 +140,8 @@ impl Fault {
             | Self::NoOutbound(host)
             | Self::StalledDisk(host, _)
             | Self::OldDirectory(host)
+            | Self::FailedCommits(host)
+            | Self::LapsedLease(host)
             | Self::Vanished(host) => vec![host],
         }
     }
@@ -163,6 +173,8 @@ impl fmt::Display for Fault {
             | Self::Vanished(_)
             | Self::NoOutbound(_)
             | Self::OldDirectory(_)
+            | Self::FailedCommits(_)
+            | Self::LapsedLease(_)
             | Self::PowerCut(_) => Ok(()),
         }
     }
@@ -173,10 +185,16 @@ const MAX_CONCURRENT_FAULTS: usize = 3;
 /// The mean interval between faults while data moves, and at other times.
 const MEAN_FAULT_INTERVAL: (Duration, Duration) =
     (Duration::from_millis(150), Duration::from_millis(1_500));
+/// The same while a long fault begins.
+const HURRIED_FAULT_INTERVAL: Duration = Duration::from_millis(600);
 /// The range of fault durations.
 const FAULT_DURATION_MS: std::ops::Range<u64> = 150..1_800;
 /// Longer than the 10 s after which an unresponsive member is marked down and its slots fail over.
 const LONG_OUTAGE_DURATION: Duration = Duration::from_millis(14_000);
+/// The shortest safety window that a ring can have.
+pub const SAFETY_WINDOW: Duration = Duration::from_secs(5);
+/// Longer than that, and shorter than the down time.
+const LAPSE_DURATION: Duration = Duration::from_millis(5_500);
 /// One in this many seeds includes a [`Fault::LongOutage`].
 const LONG_OUTAGE_ONE_IN: u64 = 6;
 
@@ -187,8 +205,13 @@ pub struct Schedule {
     running: Vec<(Duration, Fault)>,
     /// Whether a [`Fault::LongOutage`] is still to be injected.
     long_outage: bool,
+    /// Whether a [`Fault::LapsedLease`] is still to be injected.
+    pub lapses_lease: bool,
+    /// The hosts that have a long fault, and so get no short one.
+    pub spared: BTreeSet<String>,
     /// Whether faults may change the set of voters.
     pub changes_voters: bool,
+    is_hurried: bool,
     /// The time until the next fault, as a multiple of the mean interval.
     budget: f64,
     /// Every injected fault, with its start time and whether data was moving.
@@ -203,10 +226,19 @@ impl Schedule {
             random: fastrand::Rng::with_seed(seed ^ 0xfa17),
             running: Vec::new(),
             long_outage: seed.is_multiple_of(LONG_OUTAGE_ONE_IN),
+            lapses_lease: false,
+            spared: BTreeSet::new(),
             changes_voters: true,
+            is_hurried: false,
             budget: 1.0,
             injected: Vec::new(),
         }
+    }
+
+    /// Makes the next faults frequent and short, whether or not data moves.
+    pub fn hurry(&mut self) {
+        (self.is_hurried, self.budget) = (true, 0.0);
+        (self.long_outage, self.lapses_lease, self.changes_voters) = (false, false, false);
     }
 
     /// Returns the number of faults that began while data was moving.
@@ -215,11 +247,11 @@ impl Schedule {
         self.injected.iter().filter(|(_, _, moves)| *moves).count()
     }
 
-    /// Whether a [`Fault::LongOutage`] is still active.
+    /// Whether a fault that must last its whole time is still active.
     #[must_use]
     pub fn waits(&self) -> bool {
-        let long_outage = |(_, fault): &(Duration, Fault)| matches!(fault, Fault::LongOutage(_));
-        self.running.iter().any(long_outage)
+        let is_long = |fault: &Fault| matches!(fault, Fault::LongOutage(_) | Fault::LapsedLease(_));
+        self.running.iter().any(|(_, fault)| is_long(fault))
     }
 
     /// Starts and ends faults whose time has come. Call this after each simulation step.
@@ -236,7 +268,9 @@ impl Schedule {
         }
         let moves = world.progress().moves();
         // Each fault makes the next one rarer, because a transition needs quiet periods to progress.
-        let between = if moves {
+        let between = if self.is_hurried {
+            HURRIED_FAULT_INTERVAL
+        } else if moves {
             MEAN_FAULT_INTERVAL
                 .0
                 .mul_f64(1.0 + self.injected.len() as f64 / 8.0)
@@ -276,6 +310,7 @@ impl Schedule {
         let (now, moves) = (world.sim.elapsed(), world.progress().moves());
         let lasts = match fault {
             Fault::LongOutage(_) => LONG_OUTAGE_DURATION,
+            Fault::LapsedLease(_) => LAPSE_DURATION,
             _ => Duration::from_millis(self.random.u64(FAULT_DURATION_MS)),
         };
         world.say(&format!("FAULT {fault} for {lasts:?}"));
@@ -289,6 +324,7 @@ impl Schedule {
             .running
             .iter()
             .flat_map(|(_, fault)| fault.hosts())
+            .chain(self.spared.iter().map(String::as_str))
             .collect();
         let free = |hosts: Vec<String>| -> Vec<String> {
             hosts
@@ -326,6 +362,10 @@ impl Schedule {
         if std::mem::take(&mut self.long_outage) {
             return Some(Fault::LongOutage(node?));
         }
+        if std::mem::take(&mut self.lapses_lease) {
+            // The first three nodes are initial members, so they own slots.
+            return Some(Fault::LapsedLease(nodes.first()?.clone()));
+        }
         let ms = Duration::from_millis;
         // Remove only one voter at a time, so that the others keep a quorum.
         let voted_out = |(_, fault): &(Duration, Fault)| matches!(fault, Fault::VotedOut(_));
@@ -351,7 +391,7 @@ impl Schedule {
                 _ => Fault::Vanished(free(world.readers.clone()).first()?.clone()),
             });
         }
-        Some(match random.u8(..22) {
+        Some(match random.u8(..24) {
             0..=1 => Fault::Partition(pair.0, pair.1),
             2..=4 => Fault::OneWayPartition(pair.0, pair.1),
             5..=6 => Fault::Isolated(host),
@@ -364,15 +404,23 @@ impl Schedule {
             17 => Fault::FullNodeDisk(node?),
             18..=19 => Fault::Terminated(node?),
             20 => Fault::FailedSync(host, random.u32(..)),
+            21..=22 => Fault::FailedCommits(node?),
             _ => Fault::TornCommit(host, random.u32(1..40)),
         })
     }
 
-    /// Ends all faults and restarts every stopped process.
-    pub fn heal(&mut self, world: &mut World<'_>) {
-        for (_, fault) in std::mem::take(&mut self.running) {
+    /// Ends the faults of the hosts for which `is_chosen` holds.
+    pub fn end_faults(&mut self, world: &mut World<'_>, is_chosen: impl Fn(&str) -> bool) {
+        let is_ending =
+            |(_, fault): &mut (Duration, Fault)| fault.hosts().into_iter().any(&is_chosen);
+        for (_, fault) in self.running.extract_if(.., is_ending) {
             world.end(&fault, &mut self.random);
         }
+    }
+
+    /// Ends all faults and restarts every stopped process.
+    pub fn heal(&mut self, world: &mut World<'_>) {
+        self.end_faults(world, |_| true);
         world.revive(&mut self.random);
         world.say("HEALED");
     }

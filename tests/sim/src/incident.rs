@@ -13,7 +13,7 @@ use crate::{
     layouts::Layouts,
     operator::DriverState,
     run::{step, until},
-    world::World,
+    world::{TICK, World},
 };
 
 /// A failure that outlasts the down time.
@@ -66,6 +66,7 @@ const FULL_OWNER: &str = "owner with a full disk";
 const LOST_STORE: &str = "lost store beside an intact agent directory";
 const OLD_STORE: &str = "old store beside a current agent directory";
 const PAST_THE_BOUND: &str = "fault that outlasts the allowed outage";
+const WITH_SHORT_FAULTS: &str = "long fault during short ones";
 /// Peers may not detect a restored backup that was taken in the node's last 3 s, so use an older one.
 const MIN_BACKUP_AGE: Duration = Duration::from_secs(4);
 /// Long enough for two rounds of test writes to every slot.
@@ -128,12 +129,14 @@ impl Incident {
             LOST_STORE,
             OLD_STORE,
             PAST_THE_BOUND,
+            WITH_SHORT_FAULTS,
             Self::OldSingleReplica.kind(),
         ];
         ROTATION.into_iter().map(Self::kind).chain(variations)
     }
 
-    /// Ends the short random faults, injects this failure, checks availability meanwhile, and repairs it.
+    /// Ends the short random faults, injects this failure, checks availability meanwhile, and repairs it. With
+    /// `overlaps`, short faults also strike until the failure is detected. Availability is not checked until then.
     ///
     /// # Errors
     /// A slot was unavailable for too long, or a process failed. A wrong availability status is not an
@@ -143,6 +146,7 @@ impl Incident {
         world: &mut World<'_>,
         schedule: &mut Schedule,
         random: &mut fastrand::Rng,
+        overlaps: bool,
     ) -> Result<(), String> {
         schedule.heal(world);
         // An owner restored from a backup can do harm only until its slots fail over, so give it longer.
@@ -165,6 +169,7 @@ impl Incident {
             running: Vec::new(),
             restored: None,
             snapshot: None,
+            short_faults_until: None,
         };
         runner.update_monitor();
         runner.order(AdminRequest::DownAfter(down))?;
@@ -173,6 +178,12 @@ impl Incident {
             _ => Duration::ZERO,
         })?;
         runner.note(self.kind());
+        if overlaps {
+            runner.note(WITH_SHORT_FAULTS);
+            runner.short_faults_until = Some(runner.world.sim.elapsed() + down + 2 * DETECTION);
+            runner.schedule.hurry();
+            runner.pause(1_000)?;
+        }
         runner.inject(self)?;
         let is_long = self == Self::QuorumLoss || runner.random.u8(..8) == 0;
         if is_long {
@@ -211,6 +222,7 @@ struct Runner<'a, 'w> {
     restored: Option<String>,
     /// The snapshot that the latest round of test writes used.
     snapshot: Option<Arc<Snapshot>>,
+    short_faults_until: Option<Duration>,
 }
 
 impl Runner<'_, '_> {
@@ -492,6 +504,9 @@ impl Runner<'_, '_> {
     }
 
     fn begin(&mut self, fault: Fault) {
+        let hosts = fault.hosts();
+        self.schedule
+            .end_faults(self.world, |host| hosts.contains(&host));
         self.world.say(&format!("FAULT {fault}"));
         self.world.begin(&fault, self.random);
         let (now, moves) = (self.world.sim.elapsed(), self.world.progress().moves());
@@ -516,6 +531,7 @@ impl Runner<'_, '_> {
     fn update_monitor(&mut self) {
         let hosts = self.running.iter().flat_map(Fault::hosts);
         let mut impaired: BTreeSet<String> = hosts.map(str::to_owned).collect();
+        self.schedule.spared.clone_from(&impaired);
         impaired.extend(self.restored.clone());
         let damaged = |state: &mut DriverState| Some(state.damage.as_ref()?.node.clone());
         impaired.extend(self.world.shared.with(damaged));
@@ -524,6 +540,8 @@ impl Runner<'_, '_> {
 
     /// Has the operator send an admin request, and waits for the response, which may be a rejection.
     fn order(&mut self, request: AdminRequest) -> Result<(), String> {
+        // Only a step of the runner ends a short fault.
+        self.schedule.end_faults(self.world, |_| true);
         self.world.shared.with(|state| state.order = Some(request));
         until(self.world, ORDER_TIMEOUT, "an admin response", |world| {
             world.shared.with(|state| state.order.is_none())
@@ -550,10 +568,25 @@ impl Runner<'_, '_> {
         Ok(())
     }
 
+    fn step_short_faults(&mut self, end: Duration) {
+        self.world.shared.with(|state| state.rounds.clear());
+        if self.world.sim.elapsed() < end {
+            self.schedule.step(self.world, TICK);
+        } else {
+            self.short_faults_until = None;
+            self.schedule.end_faults(self.world, |_| true);
+            self.update_monitor();
+        }
+    }
+
     /// Advances one tick. If that completes a round of writes that passes the availability check, returns
     /// the round's start time.
     fn step(&mut self) -> Result<Option<Duration>, String> {
         step(self.world)?;
+        if let Some(end) = self.short_faults_until {
+            self.step_short_faults(end);
+            return Ok(None);
+        }
         let Some(round) = self.world.shared.with(|state| state.rounds.pop_front()) else {
             return Ok(None);
         };

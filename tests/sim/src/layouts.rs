@@ -31,6 +31,8 @@ pub struct Layouts {
     pub warm_up_is_off: bool,
     /// Whether the ring has hash tags, and clients that run transactions.
     pub has_tags: bool,
+    /// Whether the ring, if it is durable, has a safety window.
+    pub has_window: bool,
     /// Its rf and w, if it has several replicas.
     pub cache_quorum: Option<(u32, u32)>,
 }
@@ -53,6 +55,7 @@ impl Layouts {
         Self {
             doubles: seed.is_multiple_of(5),
             replicates: matches!(kind, 1 | 7),
+            has_window: seed % 13 < 4 && !ring.is_cache(),
             ..ring
         }
     }

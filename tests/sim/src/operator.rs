@@ -14,6 +14,7 @@ use crate::{
     balance,
     canary::Round,
     damage::Damage,
+    faults::SAFETY_WINDOW,
     judge::{Outcome, Recorder},
     layouts::Layouts,
     record::Record,
@@ -287,6 +288,9 @@ impl Operator {
             rf,
             w: quorum,
             r: quorum,
+            safety_window_ms: layouts
+                .has_window
+                .then_some(SAFETY_WINDOW.as_millis() as u64),
             soak_ms: Some(200),
             grace_ms: Some(400),
             warm_up: layouts.is_cache().then_some(v1::WarmUp {

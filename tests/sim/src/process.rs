@@ -179,6 +179,7 @@ impl NodePlan {
                 loop {
                     tokio::time::sleep(STORE_POLL_INTERVAL).await;
                     server.store().pretend_full(self.disk.is_full());
+                    server.store().fail_commits(self.disk.fails_commits());
                     damage::step(&self, &server);
                     unreadable::step(&self, &server);
                     refill::step(&self, &server);

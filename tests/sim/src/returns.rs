@@ -48,7 +48,7 @@ pub struct Term {
     pub catches_up: bool,
     /// Whether the absent node returns, stores the term's writes, and dies before it is repaired.
     pub has_brief_return: bool,
-    /// Whether the owner dies with writes that no other node has.
+    /// Whether the owner dies with writes that no other node has, some of them to the same keys in each term.
     pub strands_writes: bool,
     /// Whether the absent node becomes the next owner, instead of the follower.
     pub passes_to_absent: bool,
@@ -58,6 +58,8 @@ pub struct Term {
 enum Request {
     /// Writes a new key to each slot that the first owner had.
     Write,
+    /// The same, and also writes each slot's first key again.
+    Overwrite,
     /// Reads every key, and repeats that until all reads succeed.
     Read,
 }
@@ -164,7 +166,7 @@ impl Driver<'_> {
         }
         if term.strands_writes {
             self.mute(owner, true);
-            self.request(Request::Write)?;
+            self.request(Request::Overwrite)?;
         }
         self.kill(owner);
         [owner, follower, absent]
@@ -229,19 +231,19 @@ async fn serve_requests(plan: ClientPlan, mailbox: Mailbox) -> turmoil::Result {
             continue;
         }
         let is_done = match request {
-            Request::Write => {
+            Request::Write | Request::Overwrite => {
                 let number = keys.len();
                 keys.extend(slots.iter().filter_map(|slot| {
                     let mut keys = (0..u32::MAX).map(|salt| format!("term-{number}-{salt}"));
                     keys.find(|key| ring.slot(key.as_bytes()) == *slot)
                 }));
                 let put = Act::Put(Value(number as u64));
-                join_all(
-                    keys[number..]
-                        .iter()
-                        .map(|key| plan.operate(&kv, key.clone(), put)),
-                )
-                .await;
+                let repeated = match request {
+                    Request::Overwrite => &keys[..slots.len()],
+                    _ => &[],
+                };
+                let written = repeated.iter().chain(&keys[number..]);
+                join_all(written.map(|key| plan.operate(&kv, key.clone(), put))).await;
                 plan.shared.with(|state| state.canaries.clone_from(&keys));
                 true
             }

@@ -255,6 +255,7 @@ fn simulate(seed: u64, record: Record, blackout: Option<Disks>, has_tags: bool) 
         "seed {seed}: {servers} servers, {nodes} data nodes, {initial_members} of them initial members, {extras:?}"
     ));
     let mut schedule = Schedule::new(seed);
+    schedule.lapses_lease = layouts.has_window;
     let mut finished = BTreeSet::new();
     // Report a panic in production code like any other failure, so that the event log is kept.
     let outcome = catch_unwind(AssertUnwindSafe(|| {
@@ -276,7 +277,12 @@ fn simulate(seed: u64, record: Record, blackout: Option<Disks>, has_tags: bool) 
             return power_cycle_all_nodes(&mut world, &mut random)
                 .map_err(|error| error.to_string());
         };
-        incident.play(&mut world, &mut schedule, &mut random)?;
+        incident.play(
+            &mut world,
+            &mut schedule,
+            &mut random,
+            extras.overlaps_phases,
+        )?;
         settle(&mut world, &mut schedule)?;
         if balances {
             balance::finish(&mut world)?;

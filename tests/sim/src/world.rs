@@ -509,6 +509,14 @@ impl World<'_> {
                 }
             }
             Fault::OldDirectory(host) => self.restore(host, random),
+            Fault::FailedCommits(host) => self.fail_commits(host, true),
+            Fault::LapsedLease(host) => {
+                // A write is then likely to be on its way to the disk when the window expires.
+                self.set_sync(host, Duration::from_millis(200));
+                for server in self.server_hosts() {
+                    self.sim.partition(host.as_str(), server);
+                }
+            }
             Fault::SlowDisk(host, takes) => self.set_sync(host, *takes),
             Fault::FailedSync(host, seed) => {
                 if let Some(node) = self.node(host) {
@@ -563,6 +571,11 @@ impl World<'_> {
             Fault::FullNodeDisk(host) => self.set_full(host, false),
             Fault::Clock(host, _) => self.set_clock(host, Skew::default()),
             Fault::VotedOut(_) => self.vote(None),
+            Fault::FailedCommits(host) => self.fail_commits(host, false),
+            Fault::LapsedLease(host) => {
+                self.set_sync(host, SYNC);
+                self.rejoin(host);
+            }
             Fault::SlowDisk(host, _) => self.set_sync(host, SYNC),
             // Restart even if no write has failed yet, which clears the pending disk failure.
             Fault::TornCommit(host, _) => self.start(host, random),
@@ -619,6 +632,12 @@ impl World<'_> {
     fn set_full(&self, host: &str, is_full: bool) {
         if let Some(node) = self.node(host) {
             node.disk.set_full(is_full);
+        }
+    }
+
+    fn fail_commits(&self, host: &str, fails: bool) {
+        if let Some(node) = self.node(host) {
+            node.disk.set_fails_commits(fails);
         }
     }
 

@@ -24,7 +24,7 @@ fn describe(run: &Run) -> Option<String> {
 }
 
 /// n1 dies with unacknowledged writes, and takes over from n2. It serves them, and dies again.
-fn check_revival(has_brief_return: bool, passes_to_absent: bool) {
+fn check_revival(has_brief_return: bool, strands_writes: bool, passes_to_absent: bool) {
     let terms = [
         Term {
             strands_writes: true,
@@ -33,8 +33,8 @@ fn check_revival(has_brief_return: bool, passes_to_absent: bool) {
         Term {
             catches_up: true,
             has_brief_return,
+            strands_writes,
             passes_to_absent: true,
-            ..Term::default()
         },
         Term {
             passes_to_absent,
@@ -50,12 +50,17 @@ fn check_revival(has_brief_return: bool, passes_to_absent: bool) {
 
 #[test]
 fn a_value_that_a_former_owner_serves_after_a_brief_return_survives_the_next_failover() {
-    check_revival(true, false);
+    check_revival(true, false, false);
 }
 
 #[test]
-fn a_revived_value_survives_a_failover_to_the_owner_of_the_term_that_lacked_it() {
-    check_revival(false, true);
+fn a_served_value_survives_a_failover_to_the_owner_of_the_term_that_lacked_it() {
+    check_revival(false, false, true);
+}
+
+#[test]
+fn a_served_value_survives_although_the_next_owner_stranded_a_write_of_its_key() {
+    check_revival(false, true, false);
 }
 
 #[test]

@@ -9,6 +9,7 @@
 use std::collections::HashSet;
 
 const TERMS: u8 = 4;
+const TRANSACTIONS: u8 = 2;
 const HEAD: usize = 0;
 const ROWS: [usize; 2] = [1, 2];
 /// A change of a row: none, a delete, or else a put whose value is the number of its transaction.
@@ -46,6 +47,8 @@ struct State {
     /// The rows that the running spill has passed.
     spilled: [bool; 2],
     answered: u16,
+    /// Whether an owner may write any record of an earlier term again, as it does with those in doubt.
+    rewrites: bool,
 }
 
 impl State {
@@ -134,17 +137,22 @@ impl State {
         self
     }
 
-    fn steps(self, max_transactions: u8, broken: Option<Broken>) -> Vec<Self> {
+    fn steps(self, broken: Option<Broken>) -> Vec<Self> {
         let (head, breaks, mut next) = (self.head(), |rule| broken == Some(rule), Vec::new());
         let (has_head, is_acknowledged) =
             (head.changes != [UNCHANGED; 2], self.is_acknowledged(HEAD));
-        if self.transactions < max_transactions {
+        if self.transactions < TRANSACTIONS {
             next.extend(
                 [[1, 1], [UNCHANGED, 1], [DELETE, UNCHANGED]].map(|changes| self.commit(changes)),
             );
         }
         if has_head && !head.is_of_this_term {
             next.push(self.write(HEAD, head));
+        }
+        if self.rewrites {
+            let records = (0..3).zip(self.disks[0]);
+            let old = records.filter(|(_, record)| record.rank > 0 && !record.is_of_this_term);
+            next.extend(old.map(|(key, record)| self.write(key, record)));
         }
         let may_answer = (is_acknowledged || breaks(Broken::AnswersFromAnUnacknowledgedHead))
             && (head.is_of_this_term || breaks(Broken::AnswersFromAnEarlierTermsHead));
@@ -214,16 +222,14 @@ impl State {
 }
 
 /// The number of reachable states, or one that is wrong.
-fn explore(max_transactions: u8, broken: Option<Broken>) -> Result<usize, Box<State>> {
-    let (mut seen, mut open) = (
-        HashSet::from([State::default()]),
-        std::collections::VecDeque::from([State::default()]),
-    );
+fn explore(first: State, broken: Option<Broken>) -> Result<usize, Box<State>> {
+    let mut seen = HashSet::from([first]);
+    let mut open = std::collections::VecDeque::from([first]);
     while let Some(state) = open.pop_front() {
         if !state.is_correct() {
             return Err(state.into());
         }
-        let next = state.steps(max_transactions, broken).into_iter();
+        let next = state.steps(broken).into_iter();
         open.extend(
             next.filter(|next| *next != state)
                 .map(State::canonical)
@@ -235,12 +241,23 @@ fn explore(max_transactions: u8, broken: Option<Broken>) -> Result<usize, Box<St
 
 #[test]
 fn two_transactions_stay_whole_and_answered_through_every_history_of_four_terms() {
-    let states = explore(2, None).unwrap();
+    let states = explore(State::default(), None).unwrap();
     println!("{states} states");
     assert!(states > 10_000);
 }
 
 #[test]
+#[ignore = "long(sim)"]
+fn transactions_stay_whole_if_new_owners_rewrite_any_rows_and_heads() {
+    let first = State {
+        rewrites: true,
+        ..State::default()
+    };
+    println!("{} states", explore(first, None).unwrap());
+}
+
+#[test]
+#[ignore = "long(sim)"]
 fn the_model_finds_a_wrong_history_without_each_rule() {
     for broken in [
         Broken::SpillsAnUnacknowledgedHead,
@@ -250,6 +267,9 @@ fn the_model_finds_a_wrong_history_without_each_rule() {
         Broken::AnswersFromAnUnacknowledgedHead,
         Broken::AnswersFromAnEarlierTermsHead,
     ] {
-        assert!(explore(2, Some(broken)).is_err(), "{broken:?}");
+        assert!(
+            explore(State::default(), Some(broken)).is_err(),
+            "{broken:?}"
+        );
     }
 }
