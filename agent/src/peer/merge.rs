@@ -241,7 +241,8 @@ impl Merge<'_> {
         };
         let round = self.source.permit().await?;
         let term = self.source.term();
-        let is_sealed = matches!(self.purpose, Purpose::Fenced(_)) && !self.shared.guard.is_cache();
+        let is_sealed = matches!(self.purpose, Purpose::Fenced(_))
+            && !self.shared.guard.terms().may_lose_entries();
         let stored = self.shared.store.call_for(copy, move |store| {
             // Moved here, because the call outlives a transfer that is canceled.
             let _held = (memory, claims, permit, round);

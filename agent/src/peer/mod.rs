@@ -72,7 +72,7 @@ enum Extent {
 impl Shared {
     /// Must precede every read of an owned slot by a peer, so that no record in doubt leaves at its old position. Blocks.
     fn open_term(&self, store: &dyn RangeStore, slot: Slot, term: Epoch) -> Result<(), StoreError> {
-        if self.guard.is_cache() {
+        if self.guard.terms().may_lose_entries() {
             return Ok(());
         }
         store.open_term(slot, term, self.guard.may_rewrite())
