@@ -225,7 +225,7 @@ async fn a_damaged_identity_file_is_named_in_the_startup_error() {
     for (text, part) in [
         ("", "identity"),
         ("{\"format\":1,", "identity"),
-        ("{\"format\":9,\"server_id\":1}", "newer version"),
+        ("{\"format\":999,\"server_id\":1}", "newer version"),
         ("{\"format\":1,\"server_id\":2}", "server 2"),
     ] {
         fs::File::create(&path)

@@ -7,9 +7,9 @@ use annulus_agent::{NodeView, guard::EpochGuard, store::RangeStore};
 use annulus_client::Client;
 use annulus_proto::{snapshot, v1};
 use annulus_ring::{
-    Availability, Checksum, ClusterId, Endpoint, Epoch, Generation, Handle, HashName, Incarnation,
-    Layout, Lookup, Member, MemberState, NodeId, Replication, RingName, Slot, SlotTable, Snapshot,
-    Step, Transition, Weight, Zone,
+    Availability, Checksum, ClusterId, Endpoint, Epoch, FeatureLevel, Generation, Handle, HashName,
+    Incarnation, Layout, Lookup, Member, MemberState, NodeId, Replication, RingName, Slot,
+    SlotTable, Snapshot, Step, Transition, Weight, Zone,
 };
 use annulus_security::{Gate, Limits};
 use annulus_test_support::ports;
@@ -45,6 +45,7 @@ pub(super) struct TestNode {
 /// that is down.
 pub(super) struct Cluster {
     pub snapshot: Snapshot,
+    level: FeatureLevel,
     reigns: Vec<Epoch>,
     last_changes: Vec<Epoch>,
     pub nodes: Vec<Option<TestNode>>,
@@ -62,12 +63,17 @@ impl Cluster {
     }
 
     pub async fn start_with(count: u16, members: u16, settings: impl Fn(u16) -> Settings) -> Self {
-        Self::start_as(count, members, None, settings).await
+        Self::start_as(count, members, None, FeatureLevel::NEWEST, settings).await
+    }
+
+    /// Starts three nodes of a cluster that has yet to be finalized.
+    pub async fn start_at(level: FeatureLevel) -> Self {
+        Self::start_as(3, 3, None, level, |_| Settings::default()).await
     }
 
     /// Starts three nodes that take transactions.
     pub async fn start_tagged(is_in_ring_order: bool, settings: impl Fn(u16) -> Settings) -> Self {
-        Self::start_as(3, 3, Some(is_in_ring_order), settings).await
+        Self::start_as(3, 3, Some(is_in_ring_order), FeatureLevel::NEWEST, settings).await
     }
 
     /// With `tags`, the ring has hash tags, and the value says whether the stores order their rows by them.
@@ -75,6 +81,7 @@ impl Cluster {
         count: u16,
         members: u16,
         tags: Option<bool>,
+        level: FeatureLevel,
         settings: impl Fn(u16) -> Settings,
     ) -> Self {
         annulus_test_support::cluster_limit::wait_for_turn();
@@ -108,6 +115,7 @@ impl Cluster {
                 members: Vec::new(),
                 transition: None,
             },
+            level,
             reigns: vec![Epoch(1); slot_count],
             last_changes: vec![Epoch(1); slot_count],
             nodes: Vec::new(),
@@ -168,7 +176,7 @@ impl Cluster {
             self.snapshot.ring.clone(),
             node_id(handle),
         ));
-        guard.raise_feature_level(annulus_ring::FeatureLevel::NEWEST);
+        guard.raise_feature_level(self.level);
         // A killed node's handlers and writer thread may hold the file a moment longer.
         let store = std::sync::OnceLock::new();
         until("the store opens", || {

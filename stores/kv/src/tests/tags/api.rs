@@ -228,7 +228,7 @@ async fn plain_requests_neither_see_nor_change_the_records_of_a_tag() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ring_without_transactions_names_the_remedy() {
-    let mut cluster = Cluster::start(3, 3).await;
+    let mut cluster = Cluster::start_at(annulus_ring::FeatureLevel(7)).await;
     let refusal = async |cluster: &Cluster| {
         let request = TxnRequest::new("t").put("a", "1");
         cluster
