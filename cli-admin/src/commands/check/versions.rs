@@ -76,7 +76,7 @@ pub fn check(status: Result<UpgradeStatus, AdminError>, only: Option<&RingName>)
                 "comparison_pending",
                 Some(&ring),
                 format!("these members have yet to compare their replicas after the upgrade: {members}"),
-                "ask `annulus node ok-to-restart` before you stop a node, and start any member that is down",
+                format!("ask `annulus node ok-to-restart {ring} NODE` before you stop a node, and start any member that is down"),
             );
         }
     }

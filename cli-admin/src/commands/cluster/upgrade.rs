@@ -22,6 +22,8 @@ use crate::{
 
 /// The range of the delay between two looks at the comparisons. Each look calls every server.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// The time without a line of progress, in which the agents reconnect at the new level.
+const QUIET_TIME: Duration = Duration::from_secs(2);
 /// The shortest time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -68,8 +70,8 @@ async fn await_comparisons(
     let unfinished = |reason: String| {
         Failure::unknown(
             format!("the cluster is at feature level {level}, but {reason}"),
-            "restart no node of a durable ring yet, and run `annulus cluster upgrade finalize` to wait again. The \
-             comparison needs every member, and waits for a running move to switch",
+            "start or remove each member that is down, resume a paused move, and stop no other node of a durable ring \
+             yet. Then run `annulus cluster upgrade finalize` to wait again",
         )
     };
     let (started, mut delay) = (Instant::now(), POLL_INTERVAL.0);
@@ -93,7 +95,10 @@ async fn await_comparisons(
         }
         let is_due =
             |(at, last): &(Instant, String)| at.elapsed() >= PROGRESS_INTERVAL && *last != members;
-        if !members.is_empty() && printed.as_ref().is_none_or(is_due) {
+        if !members.is_empty()
+            && started.elapsed() >= QUIET_TIME
+            && printed.as_ref().is_none_or(is_due)
+        {
             let line = format!(
                 "at feature level {level}, waiting for members to compare their replicas: {members}"
             );
@@ -115,7 +120,10 @@ impl Render for Finalized {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         let (from, to) = (self.previous_level, self.feature_level);
         if from == to {
-            writeln!(out, "the cluster is already at feature level {to}")
+            writeln!(
+                out,
+                "the cluster is already at feature level {to}, and its upgrade is complete"
+            )
         } else {
             writeln!(out, "raised the feature level from {from} to {to}")
         }
