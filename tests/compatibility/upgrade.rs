@@ -52,6 +52,15 @@ async fn an_old_cluster_rises_to_the_floor_without_its_nodes_and_further_only_at
     assert_eq!(status["feature_level"], 7);
     assert_eq!(status["agents"][0]["version"], env!("CARGO_PKG_VERSION"));
 
+    // The recorded cluster is in the middle of a move, and an incoming replica cannot match before the switch.
+    fixture
+        .annulus(&[FINALIZE, &["--max-wait", "1s"]].concat())
+        .await
+        .ended_with(5, &["have not compared", "resume a paused move"]);
+    let _ = fixture
+        .annulus(&["ring", "resume", fixture.ring()])
+        .await
+        .done();
     for _ in 0..2 {
         let _ = fixture.annulus(FINALIZE).await.done();
     }
