@@ -241,7 +241,10 @@ async fn assert_replicated(fixture: &LoadedCluster, node: &NodeId, written: &[Re
             || async {
                 let snapshot = fixture.timeline.snapshot();
                 let answer = probe.read(node, &snapshot, key, ReadMode::Any).await?;
-                (answer.found == Ok(Some(*version)))
+                // A new owner may have written the record again.
+                answer
+                    .found
+                    .is_ok_and(|found| found >= Some(*version))
                     .then_some(())
                     .ok_or(format!("{answer:?}"))
             },

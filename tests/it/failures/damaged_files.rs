@@ -142,16 +142,18 @@ async fn is_served_by_n1(cluster: &mut Cluster, kv: &KvClient, written: &[Record
         }
         let ring = kv.ring().current().expect("a ring");
         for Record { key, version, .. } in written {
+            // A new owner may have written the record again.
+            let is_current = |found: Option<_>| found >= Some(*version);
             let exact = probe
                 .read(&n1, ring.snapshot(), key, ReadMode::Exact)
                 .await?
                 .found;
             assert!(
-                exact.is_err() || exact == Ok(Some(*version)),
+                exact.is_err() || exact.is_ok_and(is_current),
                 "{key:?} reads as {exact:?}"
             );
             let own = probe.read(&n1, ring.snapshot(), key, ReadMode::Any).await?;
-            if own.found != Ok(Some(*version)) {
+            if !own.found.is_ok_and(is_current) {
                 return Err(format!("{own:?}\n{}", process.borrow().tail()));
             }
         }
