@@ -60,7 +60,7 @@ pub(crate) fn compare_after_upgrade(shared: Arc<Shared>) -> impl Future<Output =
     }
 }
 
-/// Does the work of the current stage, and starts anew when the stage changes.
+/// Does the work of the current stage, and starts again when the stage changes.
 async fn follow(shared: &Arc<Shared>) {
     let mut directives = shared.directive.subscribe();
     loop {

@@ -133,7 +133,11 @@ async fn an_incoming_replica_passes_only_after_the_switch() {
     announce(&ring, 9, false);
     ring.advance_to(1, "g", annulus_ring::Step::Verified).await;
     let epoch = ring.leader.script().epoch;
-    let has_counted = |reported: &Reported| reported.comparison.is_some_and(|it| it.epoch == epoch);
+    let has_counted = |reported: &Reported| {
+        reported
+            .comparison
+            .is_some_and(|comparison| comparison.epoch == epoch)
+    };
     let reported = ring.leader.until("g", "a count", has_counted).await;
     assert_eq!(reported.comparison.unwrap().slots_left, Some(1));
     ring.advance_to_switch(1, "g").await;
@@ -159,7 +163,11 @@ async fn the_end_of_the_comparison_outlasts_a_restart_but_not_a_restore_to_level
     restart_last(&mut ring, |_| ()).await;
     assert!(!may_hold(&ring));
     ring.leader.lead(true);
-    let remembers = |reported: &Reported| reported.comparison.is_some_and(|it| it.ring_compared);
+    let remembers = |reported: &Reported| {
+        reported
+            .comparison
+            .is_some_and(|comparison| comparison.ring_compared)
+    };
     ring.leader.until("b", "the saved result", remembers).await;
 
     announce(&ring, 8, false);
