@@ -1,8 +1,8 @@
-//! Which of small pages, a small Raft log, damaged records, exports and overlapping phases a seed adds to its run.
+//! Which of small pages, a small Raft log, damaged records, exports, overlapping phases and an upgrade a seed adds to its run.
 
 use annulus_agent::simulated;
 
-use crate::{damage::Damage, incident::Incident, layouts::Layouts, world::World};
+use crate::{damage::Damage, incident::Incident, layouts::Layouts, upgrade::Upgrade, world::World};
 
 /// About four records in each slot. They are never overwritten, so no later write hides a loss.
 const RECORDS: usize = 64;
@@ -20,10 +20,12 @@ pub struct Extras {
     pub exports: bool,
     /// Whether short faults continue while the long one begins.
     pub overlaps_phases: bool,
+    /// Whether the cluster starts at the previous feature level, and is finalized during the run.
+    pub upgrades: bool,
 }
 
 impl Extras {
-    /// Chooses a seed's extras. They repeat every 3, 7 or 13 seeds, so they meet every ring and incident.
+    /// Chooses a seed's extras. They repeat every 3, 7, 13 or 17 seeds, so they meet every ring and incident.
     #[must_use]
     pub fn of(seed: u64, layouts: Layouts, incident: Incident) -> Self {
         let kind = seed % 7;
@@ -34,6 +36,7 @@ impl Extras {
             damages: matches!(kind, 2..=4) && survives_damage,
             exports: matches!(kind, 1 | 3 | 6) && !layouts.is_cache(),
             overlaps_phases: matches!(seed % 13, 3..7),
+            upgrades: matches!(seed % 17, 4..7),
         }
     }
 
@@ -47,6 +50,7 @@ impl Extras {
                 state.records_wanted = RECORDS;
             }
             state.damage = self.damages.then(|| Damage::new(seed));
+            state.upgrade = self.upgrades.then_some(Upgrade::Rolled);
         });
         if self.exports {
             world.add_exporter(layouts);

@@ -46,6 +46,7 @@ pub mod scenario;
 pub mod supervisor;
 pub mod tags;
 pub mod unreadable;
+pub mod upgrade;
 pub mod voters;
 pub mod watcher;
 pub mod world;

@@ -19,6 +19,7 @@ use crate::{
     layouts::Layouts,
     record::Record,
     replicas::NodeReplicas,
+    upgrade::{self, Upgrade},
 };
 
 /// The configuration of the simulated operator.
@@ -109,6 +110,8 @@ pub struct DriverState {
     pub canaries: Vec<String>,
     /// The position in the history after which the checker must ignore which replicas the nodes hold.
     pub replica_counts_end: Option<usize>,
+    /// The cluster's upgrade, until it is finished.
+    pub upgrade: Option<Upgrade>,
 }
 
 impl DriverState {
@@ -223,6 +226,7 @@ impl Operator {
             let Some(status) = self.look().await else {
                 continue;
             };
+            self.continue_upgrade().await;
             if let Some(mode) = self.plan.shared.with(|state| state.balance_mode) {
                 if balance::send_mode(&self.admin, mode, &self.plan.record).await {
                     // The driver may want another mode by now.
@@ -253,13 +257,42 @@ impl Operator {
         }
     }
 
+    async fn continue_upgrade(&mut self) {
+        let shared = &self.plan.shared;
+        let (stage, is_late) = shared.with(|state| (state.upgrade, state.stop_changes));
+        let Some(stage) = stage else {
+            return;
+        };
+        if stage == Upgrade::Rolled {
+            if is_late || self.random.u32(..upgrade::MEAN_POLLS) == 0 {
+                shared.with(|state| state.upgrade = Some(Upgrade::Finalizing));
+            }
+            return;
+        }
+        match stage.advance(&self.admin.client).await {
+            Ok(next) if next == Some(stage) => {}
+            Ok(next) => {
+                self.say(&format!("upgrade: {next:?}"));
+                shared.with(|state| {
+                    state.upgrade = next;
+                    if !is_late {
+                        state.drawn.extend(upgrade::KINDS);
+                    }
+                });
+            }
+            Err(error) => self.say(&format!("upgrade: {error}")),
+        }
+    }
+
     async fn bootstrap(&self) {
+        let upgrade = self.plan.shared.with(|state| state.upgrade);
+        let level = upgrade.map(|_| upgrade::PREVIOUS_LEVEL);
         // The servers may not listen yet.
         loop {
             match self
                 .admin
                 .client
-                .init_cluster(self.plan.servers.clone())
+                .init_cluster_at(self.plan.servers.clone(), level)
                 .await
             {
                 Ok(id) => break self.say(&format!("cluster {id}")),

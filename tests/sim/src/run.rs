@@ -26,7 +26,7 @@ use crate::{
     layouts::Layouts,
     operator::{DOUBLED, OPERATIONS},
     record::Record,
-    replicas,
+    replicas, upgrade,
     world::{TICK, World},
 };
 
@@ -175,6 +175,7 @@ pub fn everything() -> impl Iterator<Item = &'static str> {
     operations
         .chain(export::KINDS)
         .chain(balance::KINDS)
+        .chain(upgrade::KINDS)
         .chain(faults)
         .chain(Incident::kinds())
 }
@@ -284,6 +285,7 @@ fn simulate(seed: u64, record: Record, blackout: Option<Disks>, has_tags: bool) 
             extras.overlaps_phases,
         )?;
         settle(&mut world, &mut schedule)?;
+        upgrade::finish(&mut world)?;
         if balances {
             balance::finish(&mut world)?;
         }

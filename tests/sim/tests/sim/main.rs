@@ -4,7 +4,7 @@
 //! sim SEED`) runs one seed and prints its events. `RUST_LOG=info` adds server and node logs.
 //! Every seed also simulates a control-plane outage and an external ring, and every third an exclusive ring. The first
 //! third also hold a standing fault, and run again with transactions.
-//! With `ANNULUS_SIM_BALANCER=1`, only the seeds that
+//! `ANNULUS_SIM_CLUSTERS_ONLY=1` leaves those out. With `ANNULUS_SIM_BALANCER=1`, only the seeds that
 //! run the load balancer are simulated. `gate.rs` runs fewer seeds, chosen so that every fault occurs.
 
 #![cfg(tokio_unstable)]
@@ -43,6 +43,10 @@ use annulus_sim::{
     run::{Disks, Run, run, run_with},
     scenario,
 };
+
+/// The allocator of the shipped binary. A run allocates for every message, so glibc's would slow it down.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The number of concurrent simulations, each on its own thread.
 const CONCURRENT_RUNS: usize = 2;
@@ -146,6 +150,9 @@ fn every_promise_holds() {
     }
     let required = env_number("ANNULUS_SIM_SEEDS").unwrap_or(SEEDS);
     let first = env_number("ANNULUS_FIRST_SEED").unwrap_or(1);
+    if env_number("ANNULUS_SIM_CLUSTERS_ONLY") == Some(1) {
+        return sweep(first, required);
+    }
     sweep_exclusive(first, required);
     if !is_balancer_only() {
         let seeds = Vec::from_iter(first..first + required);
