@@ -41,6 +41,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         ring: ring.to_string(),
         kind: "cache".into(),
         rf: 1,
+        slot_bits: 6,
         ..Default::default()
     };
     admin.create_ring(create).await?;
