@@ -344,8 +344,13 @@ async fn old_directories_that_served_while_their_only_witness_was_stopped_report
     let second = ring.back_up("n2").await;
     ring.put("new").await;
     ring.holds_everything("n3").await;
-    for name in ["n2", "n3"] {
+    for name in ["n1", "n2", "n3"] {
         ring.node(name).process.kill().await;
+    }
+    // A heartbeat may have made the leader a witness too, until it restarts.
+    for server in &mut ring.cluster.servers {
+        server.kill().await;
+        server.start();
     }
     ring.restore("n1", &first).await;
     ring.restore("n2", &second).await;
