@@ -39,7 +39,7 @@ const REPEATED_KEY: &str = "this key repeats, but --keys generates its own reque
 pub struct Record<'a> {
     /// The key's bytes.
     pub key: &'a [u8],
-    /// The size of the value, in bytes.
+    /// The size of the value, in bytes. It is 0 if an earlier record has given the key a size.
     pub bytes: u64,
     /// The number of requests in this record.
     pub requests: u64,
@@ -47,6 +47,13 @@ pub struct Record<'a> {
     pub so_far: u64,
     /// Whether this is the first record with this key.
     pub first: bool,
+}
+
+impl Record<'_> {
+    /// Whether the record adds a key or bytes, and not only requests.
+    pub(crate) fn is_data(&self) -> bool {
+        self.first || self.bytes > 0
+    }
 }
 
 /// The distribution of requests over keys.
@@ -320,11 +327,14 @@ impl KeyList {
     }
 }
 
+/// A bit that no sum of requests reaches. A miss in a cache's log has 0 bytes, and says nothing about the value.
+const SIZED: u64 = 1 << 63;
+
 /// Accumulates a file's totals and detects repeated keys.
 pub(crate) struct Tally {
     path: String,
     pub totals: Totals,
-    /// Cumulative requests by key hash.
+    /// Cumulative requests by key hash, plus [`SIZED`] once a record has given the key a size.
     seen: HashMap<u64, u64>,
 }
 
@@ -346,26 +356,25 @@ impl Tally {
     ) -> Result<Record<'a>, InputError> {
         let hash = HashName::Xxh3_64.hash(0x5eed, key);
         let room = self.seen.len() < MAX_REMEMBERED;
-        let (first, so_far) = match self.seen.get_mut(&hash) {
-            Some(sum) => {
-                *sum += requests;
-                (false, *sum)
+        let sized = if bytes > 0 { SIZED } else { 0 };
+        let (first, so_far, bytes) = match self.seen.get_mut(&hash) {
+            Some(entry) => {
+                let bytes = if *entry & SIZED == 0 { bytes } else { 0 };
+                *entry = (*entry + requests) | sized;
+                (false, *entry & !SIZED, bytes)
             }
             None => {
                 if room {
-                    self.seen.insert(hash, requests);
+                    self.seen.insert(hash, requests | sized);
                 }
                 self.totals.repeats_unknown |= !room;
-                (true, requests)
+                (true, requests, bytes)
             }
         };
         let totals = &mut self.totals;
-        if first {
-            totals.keys += 1;
-            totals.bytes += bytes;
-        } else {
-            totals.repeated += 1;
-        }
+        totals.keys += u64::from(first);
+        totals.repeated += u64::from(!first);
+        totals.bytes += bytes;
         totals.requests += requests;
         let over = [("bytes", totals.bytes), ("requests", totals.requests)];
         if let Some((column, _)) = over.into_iter().find(|(_, sum)| *sum >= MAX_SUM) {

@@ -70,11 +70,12 @@ impl Load {
     pub(crate) fn add(&mut self, list: &[Handle], record: &Record<'_>) {
         let owner = list[0].index();
         self.requests[owner] += record.requests;
-        if record.first {
-            self.keys[owner] += 1;
+        if record.is_data() {
+            let keys = u64::from(record.first);
+            self.keys[owner] += keys;
             self.bytes[owner] += record.bytes;
             for handle in list {
-                self.held_keys[handle.index()] += 1;
+                self.held_keys[handle.index()] += keys;
                 self.held_bytes[handle.index()] += record.bytes;
             }
         }
@@ -103,20 +104,19 @@ pub struct Movement {
 impl Movement {
     #[inline]
     pub(crate) fn add(&mut self, before: &[Handle], after: &[Handle], record: &Record<'_>) {
-        if record.first {
+        let keys = u64::from(record.first);
+        if record.is_data() {
             let new = after
                 .iter()
                 .filter(|handle| !before.contains(handle))
                 .count() as u64;
-            self.copies += new;
+            self.copies += new * keys;
             self.copied_bytes += new * record.bytes;
         }
         if before[0] != after[0] {
             self.requests += record.requests;
-            if record.first {
-                self.keys += 1;
-                self.bytes += record.bytes;
-            }
+            self.keys += keys;
+            self.bytes += record.bytes;
             if !before.contains(&after[0]) {
                 self.cold_requests += record.requests;
                 self.cold_keys.add(record.requests);
@@ -321,16 +321,16 @@ impl LossCounter {
         if let (Some(next), false) = (list.get(1), self.losses.takeover.is_empty()) {
             self.losses.takeover[owner * self.handles + next.index()] += record.requests;
         }
-        if !record.first {
+        if !record.is_data() {
             return;
         }
         for (at, handle) in list.iter().enumerate() {
             let count = |loss: &mut Loss, left: usize| {
                 if left == 0 {
-                    loss.gone_keys += 1;
+                    loss.gone_keys += u64::from(record.first);
                     loss.gone_bytes += record.bytes;
                 }
-                loss.unwritable_keys += u64::from(left < self.majority);
+                loss.unwritable_keys += u64::from(record.first && left < self.majority);
             };
             count(&mut self.losses.nodes[handle.index()], list.len() - 1);
             let zone = self.zone_of[handle.index()];

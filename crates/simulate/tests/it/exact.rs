@@ -101,8 +101,8 @@ fn traces_may_use_tabs_reordered_columns_gzip_and_repeated_keys() {
     let mut encoder = flate2::write::GzEncoder::new(out, flate2::Compression::fast());
     std::io::Write::write_all(&mut encoder, TRACE.as_bytes()).expect("written");
     encoder.finish().expect("written");
-    // A repeated key adds to the requests, but not to the key or byte count.
-    let split = TRACE.replace("foo,100,10", "foo,100,4\n\nfoo,100,6");
+    // A repeated key adds to the requests, but not to the key or byte count. A miss has no size.
+    let split = TRACE.replace("foo,100,10", "foo,0,1\nfoo,100,3\n\nfoo,100,6");
     let (_d, split) = file("split.csv", &split);
 
     let report = |trace: &PathBuf| {
@@ -125,7 +125,7 @@ fn traces_may_use_tabs_reordered_columns_gzip_and_repeated_keys() {
     let totals = report(&split).run.totals;
     assert_eq!(
         (totals.repeated, totals.empty_lines, totals.requests),
-        (1, 1, 100)
+        (2, 1, 100)
     );
 }
 

@@ -133,7 +133,11 @@ fn the_marks_of_concatenated_files_are_no_part_of_a_key() {
 
 #[test]
 fn each_line_of_a_request_log_is_one_request() {
-    let requests = |bytes| ["x", "z", "x"].map(|key| (key.as_bytes().to_vec(), bytes, 1));
+    let requests = |bytes| {
+        // Only one of a key's records has its size.
+        [("x", bytes), ("z", bytes), ("x", 0)]
+            .map(|(key, bytes)| (key.as_bytes().to_vec(), bytes, 1))
+    };
     for (log, bytes) in [
         ("x\nz\nx", 0),
         ("\"x\"\r\n\r\n z \r\nx\r\n", 0),
