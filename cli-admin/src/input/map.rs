@@ -56,7 +56,7 @@ impl Map {
             }
         };
         if map.rows.is_empty() {
-            return Err("no line assigns slots to a node".to_owned());
+            return Err("no line assigns slots to a node; start each line with its slots, as in 0-63,db1, or add a header such as node,slots".to_owned());
         }
         Ok(map)
     }

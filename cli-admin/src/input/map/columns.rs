@@ -21,7 +21,7 @@ const LAST: &[&str] = &[
 const OWNER: &[&str] = &["owner", "primary", "leader"];
 const NODES: &[&str] = &["node", "member"];
 const REPLICAS: &[&str] = &["replica", "follower", "standby"];
-const TOKEN: &str = "which has the size of a hash token; a map assigns slots, so a ring of tokens cannot be imported";
+const TOKEN: &str = "which is too large for a slot; a list of hash tokens cannot be imported";
 
 /// Where a row has its values.
 struct Columns {
@@ -109,6 +109,7 @@ pub(super) fn rows(text: &str) -> Result<Vec<slot_map::Row>, String> {
     let start =
         (header.as_ref()).map_or_else(|| all.iter().take_while(is_title).count(), |(at, _)| *at);
     if header.is_none() {
+        refuse_cluster_nodes(text)?;
         refuse_tokens(&all)?;
     }
     let mut named = None;
@@ -131,18 +132,35 @@ pub(super) fn rows(text: &str) -> Result<Vec<slot_map::Row>, String> {
     Ok(rows)
 }
 
-/// Refuses a table without a slot column, in which most rows have a token instead of slots.
-fn refuse_tokens(rows: &[Row]) -> Result<(), String> {
-    let tokens: Vec<(u32, &String)> = rows
-        .iter()
-        .filter(|row| spans(first_cell(row)).is_none())
-        .filter_map(|row| Some((row.line, row.cells.iter().find(|cell| is_token(cell))?)))
-        .collect();
-    match tokens.first() {
-        Some((line, cell)) if 2 * tokens.len() > rows.len() => {
-            Err(format!("line {line}: found {}, {TOKEN}", quoted(cell)))
+/// Refuses the output of Redis's `CLUSTER NODES`, whose lines start with an ID and `HOST:PORT@PORT`.
+fn refuse_cluster_nodes(text: &str) -> Result<(), String> {
+    let is_node = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [id, address, ..] => {
+            id.len() == 40
+                && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+                && address.contains('@')
         }
-        _ => Ok(()),
+        _ => false,
+    };
+    match text.lines().position(is_node) {
+        Some(at) => Err(format!(
+            "line {}: this has the form of Redis Cluster's node list, which does not name this ring's nodes; \
+             write each primary's slots and then its node's name, as in 0-5460,db1",
+            at + 1
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Refuses a table that has a column of tokens, and none of slots.
+fn refuse_tokens(rows: &[Row]) -> Result<(), String> {
+    let names_tokens = |row: &&Row| row.names().iter().any(|name| stem(name) == "token");
+    match rows.iter().find(names_tokens) {
+        Some(header) => Err(format!(
+            "line {}: the header names tokens and no slots; a list of hash tokens cannot be imported",
+            header.line
+        )),
+        None => Ok(()),
     }
 }
 

@@ -103,10 +103,17 @@ fn a_refusal_names_a_cause_only_if_the_cell_shows_it() {
         ),
         ("start,end,node\n0,3074457345618258602,a", false, true),
         (nodetool, false, true),
+        ("a,0-6,1767225600000\nb,7,1767225600000", false, false),
     ] {
         let error = parse(text).unwrap_err();
         let blames = (error.contains("spreadsheet"), error.contains("hash token"));
         assert_eq!(blames, (blames_spreadsheet, blames_tokens), "{error}");
+    }
+    for id in ["0", "e"].map(|digit| digit.repeat(40)) {
+        let nodes =
+            format!("{id} 10.0.0.1:6379@16379 master - 0 1767225600000 1 connected 0-16383");
+        let error = parse(nodes).unwrap_err();
+        assert!(error.contains("Redis Cluster's node list"), "{error}");
     }
 }
 
