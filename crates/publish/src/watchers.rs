@@ -72,6 +72,8 @@ struct RingWatchers {
     /// counts are `u64`, so that a sum of reported `u32` values cannot overflow.
     by_epoch: BTreeMap<Epoch, u64>,
     adoption: Adoption,
+    /// The longest time that a watcher has waited for the epoch of `adoption`.
+    longest_wait: Duration,
     /// By stream ID.
     problems: BTreeMap<u64, String>,
 }
@@ -85,7 +87,8 @@ pub struct Adoption {
     pub watchers: u32,
     /// How many of the watchers have applied the epoch.
     pub adopted: u32,
-    /// The time from publication until 50%, 99% and 100% of the watchers reported the epoch.
+    /// The time from publication until 50%, 99% and 100% of the watchers reported the epoch. For a watcher
+    /// that connected later, it counts from then.
     pub after: [Option<Duration>; SHARES.len()],
 }
 
@@ -343,6 +346,7 @@ impl Watchers {
         readers.iter_mut().for_each(|(at, _)| *at = (*at).min(last));
         let mut inner = self.lock();
         let streams = inner.by_connection.get(&remote?)?.clone();
+        let mut wait = Duration::ZERO;
         for id in streams {
             let Some(watcher) = inner.open.get_mut(&id) else {
                 continue;
@@ -359,6 +363,9 @@ impl Watchers {
             watcher.reported_at = Some(Instant::now());
             watcher.readers = std::mem::take(&mut readers);
             let after: Readers = watcher.counts().collect();
+            if before != after && watcher.applied == last {
+                wait = wait.max(published.max(watcher.since).elapsed());
+            }
             inner.moved(ring, before, after);
             inner.set_problem(ring, id, problem.clone());
         }
@@ -369,13 +376,15 @@ impl Watchers {
                 epoch: last,
                 ..Adoption::default()
             };
+            of_ring.longest_wait = Duration::ZERO;
         }
+        of_ring.longest_wait = of_ring.longest_wait.max(wait);
         let adopted = of_ring.by_epoch.get(&last).copied().unwrap_or_default();
         let all: u64 = of_ring.by_epoch.values().sum();
         (adoption.adopted, adoption.watchers) = (shown(adopted), shown(all));
         for (share, after) in SHARES.into_iter().zip(&mut adoption.after) {
             if after.is_none() && adopted * 100 >= all * u64::from(share) {
-                *after = Some(published.elapsed());
+                *after = Some(of_ring.longest_wait);
             }
         }
         Some(adoption.clone())
@@ -523,6 +532,32 @@ mod tests {
         assert_eq!(reported(8), 1);
         tokio::time::advance(UNRESPONSIVE_SHOWN).await;
         assert_eq!(reported(8), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watcher_that_connects_late_is_no_slow_delivery() {
+        let (watchers, ring) = (Arc::new(Watchers::default()), RingName::new("r").unwrap());
+        let newest = (Epoch(7), Instant::now());
+        tokio::time::advance(Duration::from_hours(3)).await;
+        let remote = Some(SocketAddr::from(([127, 0, 0, 1], 1)));
+        let limits = Settings {
+            streams: 1,
+            streams_per_address: 0,
+            progress: Duration::ZERO,
+            behind: Duration::ZERO,
+            ahead: Duration::ZERO,
+        };
+        let entered = watchers.enter(&limits, ring.clone(), "w".to_owned(), remote);
+        let _stream = entered.unwrap();
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let report = WatcherReport {
+            epoch: Epoch(7),
+            age: None,
+            readers: Readers::new(),
+            problem: None,
+        };
+        let adoption = watchers.applied(&ring, "w", remote, report, newest);
+        assert_eq!(adoption.unwrap().after, [Some(Duration::from_secs(1)); 3]);
     }
 
     #[tokio::test(start_paused = true)]
