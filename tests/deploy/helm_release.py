@@ -62,7 +62,9 @@ class ReleaseTest(unittest.TestCase):
 
     def issue(self, role: str, name: str, *args: str) -> None:
         issue = (BINARY, "cert", "issue", "--dir", self.certs)
-        run(*issue, f"--role={role}", f"--name={name}", *args)
+        is_limited = any(arg.startswith("--ring") for arg in args)
+        rings = () if is_limited else ("--all-rings",)
+        run(*issue, f"--role={role}", f"--name={name}", *args, *rings)
 
     def create_secret(self, name: str, holder: str) -> None:
         kubectl(

@@ -31,7 +31,9 @@ class SuitesTest(unittest.TestCase):
         # Each of django-redis's configurations selects another database.
         databases = " ".join(f"--database {number}={RING}" for number in range(1, 16))
         # Both libraries send their pipelines as transactions.
-        fleet.start_gateway(f"{databases} --strict-multi=false", port=6379)
+        fleet.start_gateway(
+            f"{databases} --strict-multi=false --strict-rename=false", port=6379
+        )
 
     def test_django_redis_at_default_settings(self) -> None:
         source = self.unpack("django_redis")

@@ -36,7 +36,9 @@ class ClocksTest(GatewayCase):
         self.shift_clocks_of_new_processes()
         # Debian's Redis 7.0 hangs with libfaketime.
         bootstrap(fleet, servers=1, program=VALKEY)
-        client = self.connect(self.gateway("--strict-multi=false"))
+        client = self.connect(
+            self.gateway("--strict-multi=false --strict-rename=false")
+        )
         client.pipeline([("EXPIRE", key, 600) for key in BALLAST])
         hashes = [f"hash:{index}" for index in range(20)]
         for key in hashes:

@@ -75,7 +75,10 @@ class DifferentialTest(GatewayCase):
 
     def pair(self, plain_port: int, protocol: int) -> Pair:
         plain = self.enterContext(closing(Connection(plain_port)))
-        pair = self.connect(self.gateway("--strict-multi=false")), plain
+        pair = (
+            self.connect(self.gateway("--strict-multi=false --strict-rename=false")),
+            plain,
+        )
         for connection in pair:
             self.assertIn(protocol, connection.call("HELLO", protocol))
             connection.pipeline([("SCRIPT", "LOAD", script) for script in SCRIPTS])

@@ -55,7 +55,10 @@ class HotKeyTest(GatewayCase):
         expected = '"007"', self.fleet.client.lookup(b"007").slot
         for commands in kinds:
             found = self.hottest(
-                self.gateway("--near-cache 10s --strict-multi=false"), commands
+                self.gateway(
+                    "--near-cache 10s --strict-multi=false --strict-rename=false"
+                ),
+                commands,
             )
             self.assertEqual((found["key"], found["slot"]), expected, commands)
 

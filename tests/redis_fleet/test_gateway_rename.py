@@ -21,7 +21,7 @@ TYPES = {
     "XADD {} 1 a b": "XRANGE {} - +",
 }
 DEADLINE = int(time.time() + 9_000) * 1_000
-SPLIT = "--strict-multi=false"
+SPLIT = "--strict-rename=false"
 RECORDS = "annulus:renames"
 # What the manual of 0.3.0 asks for.
 ACL = """
@@ -62,7 +62,9 @@ class RenameTest(GatewayCase):
         fleet.bootstrap(nodes, {})
 
     def setUp(self) -> None:
-        self.proxy = self.gateway(f"{SPLIT} --max-message 2MiB --request-timeout 1m")
+        self.proxy = self.gateway(
+            f"{SPLIT} --strict-multi=false --max-message 2MiB --request-timeout 1m"
+        )
         self.client = self.connect(self.proxy)
         self.old, self.new = self.key_on("n1"), self.key_on("n2")
         self.client.call("MSET", self.old, "old", self.new, "new")
@@ -124,7 +126,7 @@ class RenameTest(GatewayCase):
         _, queued, result = self.client.pipeline([["MULTI"], rename, ["EXEC"]])
         self.assert_error(queued, "CROSSSLOT")
         self.assert_error(result, "EXECABORT")
-        strict = self.connect(self.gateway())
+        strict = self.connect(self.gateway("--strict-multi=false"))
         self.assert_error(strict.call(*rename), f"CROSSSLOT .*{SPLIT}")
         self.assertEqual(self.values(), ["old", "new"])
 

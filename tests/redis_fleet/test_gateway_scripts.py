@@ -23,6 +23,7 @@ VALID = [
     "return redis.call('LMPOP', 2, KEYS[1], KEYS[2], 'LEFT')",
     "return redis.call('COPY', KEYS[1], KEYS[2], 'REPLACE')",
     "return redis.call('OBJECT', 'ENCODING', table.remove(KEYS))",
+    "return redis.call('EXISTS', KEYS[1], ARGV[1])",
     "return redis.pcall('INCR', KEYS[1])",
     "return redis.pcall('SET', KEYS[1], nil)",
     "return redis.pcall('FLUSHDB', nil)",
@@ -41,8 +42,10 @@ UNDECLARED = [
     "#!lua\nredis.call('SET', ARGV[1], 1)",
     "KEYS[1] = ARGV[1] redis.call('SET', KEYS[1], 1)",
     "redis.call('MSET', KEYS[1], 1, ARGV[1], 1)",
-    "redis.call('ZUNIONSTORE', KEYS[1], 2, KEYS[2], ARGV[1])",
-    "redis.call('XREAD', 'STREAMS', KEYS[1], ARGV[1], 0, 0)",
+    "redis.call('ZUNIONSTORE', KEYS[1], 2, KEYS[2], 'other')",
+    "redis.call('XREAD', 'STREAMS', KEYS[1], 'other', 0, 0)",
+    "redis.call('GETEX', ARGV[1], 'EX', 1)",
+    "redis.call('PFCOUNT', ARGV[1])",
     "redis.call('SORT', KEYS[1], 'STORE', ARGV[1])",
     "redis.call('GEORADIUS', KEYS[1], 0, 0, 1, 'km', 'STORE', ARGV[1])",
     "redis.call('GET', 17)",
@@ -91,14 +94,14 @@ class StrictScriptsTest(GatewayCase):
                 expected = plain.call("EVAL", script, *self.arguments(node))
                 self.assertEqual(self.eval(node, script), expected, (program, script))
 
-    def test_undeclared_key_is_refused_even_in_the_same_slot(self) -> None:
+    def test_undeclared_key_is_not_written_even_in_the_same_slot(self) -> None:
         message = REFUSED + r"'\w+': key '.+' is not declared"
         for node in SERVERS:
             for script in UNDECLARED:
                 with self.subTest(script, node=node):
                     self.assert_error(self.eval(node, script), message)
             self.assertEqual(self.client.call("EXISTS", *self.arguments(node)[1:]), 0)
-        self.assert_error(self.eval("n3", "server.call('GET', ARGV[1])"), message)
+        self.assert_error(self.eval("n3", "server.call('DEL', ARGV[1])"), message)
         self.assertEqual(self.eval("n3", "return server.call('INCR', KEYS[1])"), 1)
 
     def test_command_that_does_not_name_its_keys_is_refused(self) -> None:
@@ -108,7 +111,7 @@ class StrictScriptsTest(GatewayCase):
                     self.assert_error(self.eval(node, f"redis.call({words})"), REFUSED)
 
     def test_script_keeps_its_digest_and_is_checked_however_it_is_called(self) -> None:
-        script = "return redis.call('GET', ARGV[1])"
+        script = "return redis.call('GET', 'other')"
         digest = sha1(script.encode()).hexdigest()
         self.assertEqual(self.client.call("SCRIPT", "FLUSH"), "OK")
         self.assert_error(self.eval("n1", script, "EVAL_RO"), REFUSED)
@@ -132,7 +135,7 @@ class StrictScriptsTest(GatewayCase):
 
     def test_refusal_names_the_opt_out_that_allows_undeclared_keys(self) -> None:
         script, opt_out = (
-            "return redis.call('EXISTS', ARGV[1])",
+            "return redis.call('DEL', ARGV[1])",
             "--strict-scripts=false",
         )
         self.assert_error(self.eval("n1", script), f"{REFUSED}.* {opt_out} ")

@@ -105,10 +105,14 @@ pub struct GatewayArgs {
 /// The checks that keep a ring from answering differently from one Redis server. Each is on by default.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 pub struct StrictArgs {
-    /// Refuse a transaction or RENAME across slots. With =false, split it and give up its atomicity [default: true]
+    /// Refuse a transaction across slots. With =false, split it and give up its atomicity [default: true]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true", hide_possible_values = true)]
     strict_multi: Option<bool>,
+    /// Refuse a RENAME across slots. With =false, split it, which can lose the key [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true", hide_possible_values = true)]
+    strict_rename: Option<bool>,
     /// Refuse a script's use of any key that it has not declared. With =false, such a use can reach the wrong
     /// server [default: true]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
@@ -126,6 +130,7 @@ impl StrictArgs {
     pub fn flags(&self) -> impl Iterator<Item = String> {
         let settings = [
             ("strict-multi", self.strict_multi),
+            ("strict-rename", self.strict_rename),
             ("strict-scripts", self.strict_scripts),
             ("symfony-tags", self.symfony_tags),
         ];
@@ -241,8 +246,9 @@ fn settings(
     config.near_cache = args.near_cache.filter(|ttl| !ttl.is_zero());
     config.hot_keys = !(args.no_hot_keys || file.no_hot_keys);
     let (mut strict, stored) = (args.strict, daemon.file.parse::<StrictArgs>()?);
-    fill!(strict, stored; strict_multi, strict_scripts, symfony_tags);
+    fill!(strict, stored; strict_multi, strict_rename, strict_scripts, symfony_tags);
     config.strict_multi = strict.strict_multi.unwrap_or(config.strict_multi);
+    config.strict_rename = strict.strict_rename.unwrap_or(config.strict_rename);
     config.strict_scripts = strict.strict_scripts.unwrap_or(config.strict_scripts);
     config.symfony_tags = strict.symfony_tags.unwrap_or(config.symfony_tags);
     if config.symfony_tags && !config.strict_scripts {

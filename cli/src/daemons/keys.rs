@@ -5,9 +5,10 @@ use annulus_cli_base::daemon::keys::{DAEMON, GLOBAL, NODE, SECRETS, STOP};
 use annulus_control_plane::config::KEYS as SERVER;
 use annulus_node::{copying::KEYS as COPYING, join::KEYS as JOIN, serve};
 
-const REDIS_ONLY: &str = "server server_ca server_cert server_key service keep_on_restart";
+const REDIS_ONLY: &str = "server server_ca server_cert server_key service keep_on_restart \
+    empty_on_restart";
 const GATEWAY_ONLY: &str = "ring databases password_file listen_cert listen_key listen_ca server_url \
-    server_ca server_cert server_key cache_dir near_cache strict_multi strict_scripts request_timeout \
+    server_ca server_cert server_key cache_dir near_cache strict_multi strict_rename strict_scripts request_timeout \
     symfony_tags max_clients max_message max_buffers no_hot_keys";
 const AGENT_ONLY: &str = "service health hooks hook_timeout drain_on_exit";
 const MOVING: &str =

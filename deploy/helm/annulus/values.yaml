@@ -87,6 +87,7 @@ rings: {}
 #      strictScripts: true
 #      # Refuse a transaction or RENAME across slots, which would not be atomic.
 #      strictMulti: true
+#      strictRename: true
 #      # More flags of `annulus redis proxy`, such as --near-cache=100ms.
 #      extraArgs: []
 #      # A gateway uses one core, and buffers up to --max-buffers, which is 512MiB by default.

@@ -4,6 +4,25 @@ do
   -- A copy, because the script can change KEYS.
   for _, key in ipairs(KEYS) do declared[key] = true end
 
+  -- The part of a key that decides its slot. `has_tags` is from the gateway.
+  local function tag_of(key)
+    local tag = has_tags and key:match('^[^{]*{([^}]+)}')
+    return tag or key
+  end
+  local tags = {}
+  for _, key in ipairs(KEYS) do tags[tag_of(key)] = true end
+
+  -- The gateway copies only declared keys to the slot's other servers, so a derived key may only be read.
+  local function only_reads(key, ...)
+    local described = run('command', 'getkeysandflags', ...)
+    for _, found in ipairs(described) do
+      -- After `redis.setresp(3)`, the flags are a set in another form, and the key is refused.
+      local access = found[2][1]
+      if found[1] == key and (type(access) == 'table' and access.ok or access) ~= 'RO' then return false end
+    end
+    return #described > 0
+  end
+
   -- Whether a command reaches keys that COMMAND GETKEYS does not list.
   local function hides_keys(name, ...)
     if name == 'sort' or name == 'sort_ro' or name == 'copy' then
@@ -41,8 +60,10 @@ do
       reason = 'it uses keys that it does not name'
     end
     for _, key in ipairs(keys) do
-      if not declared[key] then
+      local is_derived = tags[tag_of(key)] and key:sub(1, 8) ~= 'annulus:'
+      if not declared[key] and not (is_derived and only_reads(key, ...)) then
         reason = "key '" .. key:sub(1, 128) .. "' is not declared; pass it in KEYS"
+        if is_derived then reason = reason .. ', or a replica or a move would lose this write' end
         break
       end
     end

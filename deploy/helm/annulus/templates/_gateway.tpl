@@ -93,6 +93,9 @@ spec:
             {{- if not (dig "strictMulti" true $gateway) }}
             - --strict-multi=false
             {{- end }}
+            {{- if not (dig "strictRename" true $gateway) }}
+            - --strict-rename=false
+            {{- end }}
             {{- range $gateway.extraArgs }}
             - {{ quote . }}
             {{- end }}

@@ -42,8 +42,10 @@ pub struct GatewayConfig {
     pub near_cache: Option<Duration>,
     /// Whether requests are sampled for `INFO hotkeys`. The default is true.
     pub hot_keys: bool,
-    /// Whether a transaction or `RENAME` with keys in several slots is refused instead of split. The default is true.
+    /// Whether a transaction with keys in several slots is refused instead of split. The default is true.
     pub strict_multi: bool,
+    /// Whether a `RENAME` across slots, which can lose its key, is refused. The default is true.
+    pub strict_rename: bool,
     /// Whether a script gets an error for each key that it has not declared. The default is true.
     pub strict_scripts: bool,
     /// Whether Symfony's tag-aware cache may store items, although a failure can keep an invalidation from finding them.
@@ -126,6 +128,7 @@ impl GatewayConfig {
             near_cache: None,
             hot_keys: true,
             strict_multi: true,
+            strict_rename: true,
             strict_scripts: true,
             symfony_tags: false,
             timeout: Duration::from_secs(5),

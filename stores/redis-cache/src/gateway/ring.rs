@@ -70,6 +70,7 @@ pub(super) struct Ring {
     pub stats: Stats,
     /// Whether a transaction or `RENAME` across slots is refused instead of split.
     pub is_multi_strict: bool,
+    pub is_rename_strict: bool,
     /// Whether a server rejects the gateway, and no other is usable.
     pub is_locked_out: Cell<bool>,
     /// One for the owners, and one for all holders.
@@ -116,6 +117,7 @@ impl Ring {
             tours: Default::default(),
             stats: Stats::default(),
             is_multi_strict: config.strict_multi,
+            is_rename_strict: config.strict_rename,
             is_locked_out: Cell::new(false),
             view: RefCell::default(),
             backends: RefCell::default(),

@@ -21,7 +21,14 @@ fn one_line(source: &str) -> String {
 }
 
 /// Puts the wrapper on the first line of code. `None` if a call with `args` needs no checks.
-pub(crate) fn wrap(body: &[u8], args: &[Bytes], digest: &[u8], is_strict: bool) -> Option<Bytes> {
+/// `has_tags` is whether the ring hashes only a key's tag.
+pub(crate) fn wrap(
+    body: &[u8],
+    args: &[Bytes],
+    digest: &[u8],
+    is_strict: bool,
+    has_tags: bool,
+) -> Option<Bytes> {
     let has_scan = |text: &[u8]| {
         text.windows(4)
             .any(|window| window.eq_ignore_ascii_case(b"scan"))
@@ -39,6 +46,17 @@ pub(crate) fn wrap(body: &[u8], args: &[Bytes], digest: &[u8], is_strict: bool) 
     let first = body.split_inclusive(|byte| *byte == b'\n').next();
     let (shebang, code) = body.split_at(first.filter(is_shebang).map_or(0, <[u8]>::len));
     let [start, middle, end] = WRAPPER.each_ref().map(String::as_bytes);
-    let parts = [shebang, start, cursor, strict, middle, digest, end, code];
+    let tags = format!("local has_tags = {has_tags} ");
+    let parts = [
+        shebang,
+        start,
+        tags.as_bytes(),
+        cursor,
+        strict,
+        middle,
+        digest,
+        end,
+        code,
+    ];
     Some(parts.concat().into())
 }

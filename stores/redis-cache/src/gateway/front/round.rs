@@ -110,7 +110,8 @@ impl Round {
             {
                 args[1] = body;
             }
-            let wrapped = wrapper::wrap(&args[1], &args[3..], &digest, scripts.is_strict);
+            let has_tags = lookup.snapshot().layout.hash_tags();
+            let wrapped = wrapper::wrap(&args[1], &args[3..], &digest, scripts.is_strict, has_tags);
             // The server gets another script than the request holds.
             if wrapped.is_some() || name.starts_with("evalsha") {
                 args[1] = wrapped.unwrap_or_else(|| args[1].clone());

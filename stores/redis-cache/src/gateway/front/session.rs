@@ -336,8 +336,8 @@ impl Session {
                 Ok(OK)
             }
             (b"command", _) => self.ring.ask_any(&request.bytes, caller).await,
-            (b"rename", _) if self.ring.is_multi_strict => {
-                Err(Failure::not_atomic("rename", "--strict-multi"))
+            (b"rename", _) if self.ring.is_rename_strict => {
+                Err(Failure::not_atomic("rename", "--strict-rename"))
             }
             (b"rename", [from, to]) => {
                 self.ring.count_keys([from, to]);
