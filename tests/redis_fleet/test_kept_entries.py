@@ -4,8 +4,9 @@ import subprocess
 import unittest
 from contextlib import suppress
 
+import redis
 from harness.fleet import REDIS, RING, Fleet, running_fleet
-from harness.processes import TIMEOUT, wait_until
+from harness.processes import HOST, TIMEOUT, Processes, free_port, wait_until
 from harness.shown_output import assert_output, shown_under
 
 ENTRIES = {f"user:{index}": "v" for index in range(100)}
@@ -80,3 +81,19 @@ class KeptEntriesTest(unittest.TestCase):
             fleet.wait_for_adoption()
             wait_for_finding(fleet, "entries_lost", "because the ring was recovered")
             self.assertEqual(held(fleet), 0)
+
+    def test_a_server_with_an_append_only_file_is_adopted_only_with_a_choice(
+        self,
+    ) -> None:
+        with running_fleet(slot_bits=4) as fleet, Processes() as processes:
+            port = processes.start_redis(REDIS)
+            with redis.Redis(HOST, port) as server:
+                server.config_set("appendonly", "yes")
+            agent = free_port()
+            line = f"redis serve --ring {RING} --node new --zone z1 --data-dir new"
+            line += f" --server {HOST}:{port} --listen {HOST}:{agent}"
+            command = [fleet.binary, *line.split(), "--endpoints", fleet.endpoint]
+            with self.assertRaisesRegex(RuntimeError, "--empty-on-restart"):
+                processes.spawn("undecided", free_port(), command)
+            processes.spawn("decided", agent, [*command, "--empty-on-restart"])
+            fleet.wait_for_agents(["new"])

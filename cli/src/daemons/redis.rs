@@ -98,6 +98,10 @@ struct ServerArgs {
     #[arg(long)]
     #[serde(default)]
     keep_on_restart: bool,
+    /// Confirm that a restart empties the server. A new node with an append-only file needs this or --keep-on-restart
+    #[arg(long, conflicts_with = "keep_on_restart")]
+    #[serde(default)]
+    empty_on_restart: bool,
 }
 
 /// Runs `annulus redis ..` until a signal arrives.
@@ -125,7 +129,13 @@ async fn serve(global: &Global, args: Box<RedisServeArgs>) -> Result {
             None => None,
         };
         let started = RedisNode::start(config.clone(), options.clone()).await;
-        let node = started.map_err(cannot_start)?;
+        let node = started.map_err(|error| match error {
+            annulus_redis_cache::StartError::RestartUndecided => Failure::usage(
+                error,
+                "pass --keep-on-restart to keep them on a ring with rf 1, or --empty-on-restart to accept that",
+            ),
+            error => cannot_start(error),
+        })?;
         if let Some(listener) = metrics {
             node.serve_metrics(listener);
         }
@@ -204,6 +214,7 @@ fn settings(daemon: &Daemon, args: RedisServeArgs) -> Result<(RedisNodeConfig, R
     options.tls = daemon.tls.clone();
     options.insecure = daemon.insecure;
     options.keep_on_restart = redis.keep_on_restart || file.keep_on_restart;
+    options.empty_on_restart = redis.empty_on_restart || file.empty_on_restart;
     options.server_tls.ca = redis.server_ca;
     options.server_tls.identity = config::pair("server", redis.server_cert, redis.server_key)?;
     options.server_tls.insecure_secrets = args.secrets.merge(&daemon.file)?;

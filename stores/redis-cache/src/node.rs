@@ -86,6 +86,9 @@ pub struct RedisNodeOptions {
     /// only to slots that have one replica and are not moving. An older file, or any persistence but
     /// `appendfsync always`, can undo writes and deletions. With rf 1, an automatic removal waits at least 30 minutes.
     pub keep_on_restart: bool,
+    /// Confirms that a restart empties the server. A new node whose server has an append-only file needs either this
+    /// or `keep_on_restart`.
+    pub empty_on_restart: bool,
 }
 
 /// Why a node did not start.
@@ -101,6 +104,12 @@ pub enum StartError {
     /// The certificate has expired, or is not for this node.
     #[error(transparent)]
     Tls(#[from] annulus_security::Error),
+    /// A new node's server has an append-only file, and the options do not say what a restart does with its keys.
+    #[error(
+        "the Redis server saves its keys in an append-only file, but an agent deletes them whenever Redis restarts, \
+         because they may be outdated"
+    )]
+    RestartUndecided,
     /// The listen address is in use, or belongs to another host.
     #[error("cannot listen on {address}: {source}")]
     Listen {
@@ -195,6 +204,13 @@ impl RedisNode {
         let asked = store.clone();
         let answered = tokio::task::spawn_blocking(move || asked.first_check()).await;
         answered.unwrap_or(Ok(())).map_err(OpenError::from)?;
+        if !options.keep_on_restart && !options.empty_on_restart {
+            let asked = store.clone();
+            let answered = tokio::task::spawn_blocking(move || asked.adopts_saved_keys()).await;
+            if answered.unwrap_or(false) {
+                return Err(StartError::RestartUndecided);
+            }
+        }
         store.set_keep_on_restart(options.keep_on_restart);
         let server = {
             // The lock holds back the first view. Without the guard, the store could purge valid entries.

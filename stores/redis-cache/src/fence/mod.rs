@@ -205,9 +205,9 @@ impl Fence {
     /// The slots whose loss the leader has yet to record.
     pub(crate) fn lost_slots(&self) -> LostSlots {
         let loss = self.written.as_ref().and_then(|state| state.lost.as_ref());
-        let has_evicted = (self.checked.as_ref()).is_some_and(|(info, _)| info.evicted_keys > 0);
+        let server = self.checked.as_ref().map(|(server, _)| server);
         LostSlots {
-            gaps: (self.view.as_ref()).map(|view| self.gaps.report(view, has_evicted)),
+            gaps: (self.view.as_ref()).map(|view| self.gaps.report(view, server)),
             id: loss.map_or(0, |loss| loss.id),
             slots: loss
                 .iter()

@@ -171,6 +171,20 @@ impl RedisStore {
         }
     }
 
+    /// Whether the server has an append-only file, and has never been in a ring. Blocks.
+    pub(crate) fn adopts_saved_keys(&self) -> bool {
+        // Unlike other commands, `INFO` answers while the server loads that file.
+        let saves_keys = self
+            .inner
+            .server
+            .with("read its persistence", |connection| {
+                let info: redis::InfoDict =
+                    redis::cmd("INFO").arg("persistence").query(connection)?;
+                Ok(info.get::<u8>("aof_enabled") == Some(1))
+            });
+        !self.fence().has_served() && saves_keys.unwrap_or(false)
+    }
+
     /// See [`crate::RedisNodeOptions::keep_on_restart`].
     pub(crate) fn set_keep_on_restart(&self, keeps: bool) {
         self.fence().reload.is_enabled = keeps;

@@ -62,7 +62,7 @@ impl Fleet {
             r: 1,
             kind: "cache".to_owned(),
             warm_up: Some(v1::WarmUp {
-                limit_ms: 60_000,
+                limit_ms: Some(60_000),
                 hit_ratio_permille: 0,
             }),
             ..v1::CreateRingRequest::default()
