@@ -53,6 +53,11 @@ pub trait Perform: Send + Sync {
         std::future::ready(Vec::new())
     }
 
+    /// The time between two calls of [`Self::audit_report`]. `None` means never. The servers expect one a minute.
+    fn audit_interval(&self) -> Option<Duration> {
+        Self::AUDITS.then_some(Duration::from_secs(5))
+    }
+
     /// Compares the stores with the map, while tasks run. Returns at most one finding per member.
     fn audit(&self, _audit: &Audit) -> impl Future<Output = Vec<Finding>> + Send {
         std::future::ready(Vec::new())

@@ -64,7 +64,7 @@ pub struct CommonArgs {
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     #[serde(rename = "metrics_listen")]
     metrics: Option<SocketAddr>,
-    /// Test the stores' ports every 15 s, for the ring's health and --metrics [default: true]
+    /// Test the stores every 15 s, for the ring's health and --metrics [default: true]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     probe_stores: Option<bool>,
     /// Exit when standard input closes (for child processes)
@@ -176,7 +176,7 @@ impl Daemon {
         })
     }
 
-    fn probes_stores(&self) -> bool {
+    pub fn probes_stores(&self) -> bool {
         self.args.probe_stores.unwrap_or(true)
     }
 

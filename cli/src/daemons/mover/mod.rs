@@ -97,6 +97,7 @@ pub async fn run(global: &Global, mut args: MoverArgs) -> Result {
         program = program.with_sizes(interval);
     }
     program = program.with_reported_output(is_survey || args.report_output || file.report_output);
+    program = program.with_audits(daemon.probes_stores());
     daemon.run(closing, program).await
 }
 

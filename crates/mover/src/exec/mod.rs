@@ -1,5 +1,6 @@
 //! Performs each task by running a program.
 
+mod audit;
 mod output;
 mod program;
 #[cfg(test)]
@@ -23,7 +24,7 @@ use tokio::{
 };
 
 pub use self::program::ProgramError;
-use crate::{Output, Perform, StoreSize, Task, TaskError, Token};
+use crate::{Audit, Finding, Output, Perform, StoreSize, Task, TaskError, Token};
 
 /// The exit code with which a catch-up or fence asks for a new copy. It is `EX_DATAERR` of `sysexits.h`.
 pub const COPY_AGAIN_EXIT_CODE: i32 = 65;
@@ -41,6 +42,7 @@ pub struct Exec {
     args: Vec<OsString>,
     size_interval: Option<Duration>,
     reports_output: bool,
+    audits: bool,
 }
 
 impl Exec {
@@ -55,6 +57,7 @@ impl Exec {
             args,
             size_interval: None,
             reports_output: false,
+            audits: true,
         })
     }
 
@@ -70,6 +73,28 @@ impl Exec {
     pub fn with_reported_output(mut self, reports_output: bool) -> Self {
         self.reports_output = reports_output;
         self
+    }
+
+    /// Whether a mover looks for stores that have lost their records, with a `survey` of each. It does by default.
+    #[must_use]
+    pub fn with_audits(mut self, audits: bool) -> Self {
+        self.audits = audits;
+        self
+    }
+
+    /// Runs a task. With an error, returns a summary that quotes none of the program's output.
+    async fn attempt(&self, task: &Task) -> Result<Output, (TaskError, String)> {
+        let failed = |error| (error, "the program failed".to_owned());
+        let input = serde_json::to_string(task).map_err(|error| failed(TaskError::new(error)))?;
+        let ended = self.run(task.kind.as_str(), input, task.token).await;
+        let ended = ended.map_err(failed)?;
+        let summary = match ended.status.code() {
+            Some(0) => "the program's output is invalid".to_owned(),
+            Some(code) => format!("exit code {code}"),
+            None => "the program was killed".to_owned(),
+        };
+        output::interpret(task.kind, ended.status, &ended.stdout, &ended.stderr)
+            .map_err(|error| (error, summary))
     }
 
     /// Logs an error that may quote the program, and keeps only `summary` as its message.
@@ -127,16 +152,16 @@ impl Exec {
 
 impl Perform for Exec {
     async fn perform(&self, task: &Task) -> Result<Output, TaskError> {
-        let input = serde_json::to_string(task).map_err(TaskError::new)?;
-        let ended = self.run(task.kind.as_str(), input, task.token).await;
-        let ended = ended.map_err(|error| self.conceal(error, "the program failed"))?;
-        let summary = match ended.status.code() {
-            Some(0) => "the program's output is invalid".to_owned(),
-            Some(code) => format!("exit code {code}"),
-            None => "the program was killed".to_owned(),
-        };
-        output::interpret(task.kind, ended.status, &ended.stdout, &ended.stderr)
-            .map_err(|error| self.conceal(error, &summary))
+        let result = self.attempt(task).await;
+        result.map_err(|(error, summary)| self.conceal(error, &summary))
+    }
+
+    fn audit_interval(&self) -> Option<Duration> {
+        self.audits.then_some(audit::INTERVAL)
+    }
+
+    async fn audit(&self, audit: &Audit) -> Vec<Finding> {
+        self.find_wiped_stores(audit).await
     }
 
     fn size_interval(&self) -> Option<Duration> {

@@ -34,6 +34,50 @@ async fn run(name: &str, script: &str) -> Result<Output, TaskError> {
 }
 
 #[tokio::test]
+async fn an_audit_tells_a_wiped_store_from_one_that_has_records_or_cannot_say() {
+    let mut map = task("survey");
+    map.members = ["owner", "empty"]
+        .map(|node| crate::Member {
+            node: node.to_owned(),
+            address: String::new(),
+            zone: String::new(),
+            dead: false,
+        })
+        .into();
+    map.groups = vec![crate::Group {
+        slots: vec![0],
+        old: Vec::new(),
+        new: vec!["owner".to_owned()],
+    }];
+    let audit = Audit {
+        map,
+        fenced_slots: Vec::new(),
+    };
+    let refuse = r#"echo '{"stored_token": {"generation": 1, "counter": 1}}'; exit 1"#;
+    for (script, has_diverged) in [
+        (refuse, None),
+        (
+            r#"echo '{"entries": [{"slots": [0], "state": "serving"}]}'"#,
+            None,
+        ),
+        (
+            r#"echo '{"entries": [{"slots": [0], "state": "absent"}]}'"#,
+            Some(true),
+        ),
+        (r#"echo '{"entries": []}'"#, Some(true)),
+        ("exit 1", Some(false)),
+        ("true", Some(false)),
+    ] {
+        // A higher token would stop the running moves.
+        let script = format!(r#"grep -q '"generation":0,"counter":0' || exit 9; {script}"#);
+        let findings = shell(&script).audit(&audit).await;
+        let found = Vec::from_iter(findings.iter().map(|one| (one.node.as_str(), one.diverged)));
+        let expected = Vec::from_iter(has_diverged.map(|diverged| ("owner", diverged)));
+        assert_eq!(found, expected, "{script}");
+    }
+}
+
+#[tokio::test]
 async fn an_error_quotes_none_of_the_programs_output_by_default() {
     for (script, expected, copy_again) in [
         ("echo s3cret >&2; exit 65", "exit code 65", true),

@@ -1,6 +1,6 @@
 //! Has the performer compare the stores with the map, and passes its findings to the leader.
 
-use std::{convert::Infallible, error::Error, time::Duration};
+use std::{convert::Infallible, error::Error};
 
 use annulus_proto::v1;
 use tokio::time::sleep;
@@ -12,7 +12,6 @@ use crate::{
     task::{MAX_TEXT_BYTES, one_line},
 };
 
-const AUDIT_INTERVAL: Duration = Duration::from_secs(5);
 /// The servers refuse more.
 const MAX_NOTICES: usize = 100;
 
@@ -62,6 +61,9 @@ pub struct AuditReport {
 
 impl<P: Perform> Mover<P> {
     pub(super) async fn audit_stores(&self) -> Infallible {
+        let Some(interval) = self.performer.audit_interval() else {
+            match std::future::pending::<Infallible>().await {}
+        };
         let mover_id = self.admin.request_id();
         loop {
             while !self.metrics.is_connected() {
@@ -70,7 +72,7 @@ impl<P: Perform> Mover<P> {
             if let Err(error) = self.audit_once(&mover_id).await {
                 warn!(%error, "cannot audit the stores");
             }
-            sleep(AUDIT_INTERVAL).await;
+            sleep(interval).await;
         }
     }
 

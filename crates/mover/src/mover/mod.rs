@@ -133,7 +133,7 @@ impl<P: Perform> Mover<P> {
             biased;
             () = stop_timeout => Err(RunError::LeftFenced),
             result = work => result,
-            never = Box::pin(self.audit_stores()), if P::AUDITS => match never {},
+            never = Box::pin(self.audit_stores()) => match never {},
             never = Box::pin(self.report_sizes()) => match never {},
         }
     }
