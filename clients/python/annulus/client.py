@@ -18,7 +18,7 @@ from .servers import Servers
 from .slot_keys import slot_key
 from .snapshot import EpochRef, Expect, Member, endpoint_is_good, name_is_good
 from .table import Lookup, Table
-from .tls import HANDSHAKE_SECONDS, MAX_TRIALS, Tls, check_peers, open_channel
+from .tls import HANDSHAKE_SECONDS, MAX_TRIALS, Peer, Tls, check_peers, open_channel
 from .waiting import Waiters
 from .wire import Malformed
 
@@ -186,6 +186,8 @@ class Client:
         self._revoked = Revocations(directory if tls else None)
         # Trial handshakes before the next connection. It doubles while connections fail.
         self._trials = 1
+        # By endpoint, the certificates that those handshakes have checked since the last stream.
+        self._checked: dict[str, dict[str, Peer]] = {}
         self._call: Any = None
         # Ends the watch thread, on close and around a fork.
         self._stop = threading.Event()
@@ -507,7 +509,8 @@ class Client:
             request["cluster_id"] = bytes.fromhex(table.snapshot.cluster_id)
             request["have"] = table.place._asdict()  # type: ignore[assignment]
         channel, peers = open_channel(
-            endpoint, options, self._tls, self._connect_timeout, self._revoked, self._trials
+            endpoint, options, self._tls, self._connect_timeout, self._revoked, self._trials,
+            self._checked.setdefault(endpoint, {}),
         )
         self._trials = min(2 * self._trials, MAX_TRIALS)
         with channel:
@@ -527,6 +530,7 @@ class Client:
                     self._resume_by = None
                     patience.extend(self._silence)
                     self._trials = 1
+                    self._checked.clear()
                     farewell = self._take(raw, endpoint, report)
                     self._revoked.save()
                     check_peers(peers, self._revoked)

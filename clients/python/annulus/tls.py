@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 # A server that many clients reconnect to at once needs time for their handshakes.
 HANDSHAKE_SECONDS = 5.0
 # The most trial handshakes before one connection.
-MAX_TRIALS = 8
+MAX_TRIALS = 64
 _SNAPSHOT_SOURCES = ("annulus://server/", "annulus://relay/")
 # The DER prefix of an Ed25519 public key (RFC 8410). The ssl module does not report key types.
 _ED25519_KEY = bytes.fromhex("302a300506032b6570032100")
@@ -146,11 +146,13 @@ def open_channel(
     timeout: float,
     revoked: Container[str],
     trials: int,
+    known: dict[str, Peer],
 ) -> tuple[grpc.Channel, list[Peer]]:
     """A channel to a server or relay, with the current credentials, and its possible peers.
 
-    The channel trusts only the certificates that ``trials`` handshakes have checked. It
-    takes several to meet the servers behind a load balancer.
+    The channel trusts only the certificates that trial handshakes have checked: up to
+    ``trials`` now, and those in ``known``, to which this adds. A load balancer gives
+    the channel another server than each trial, so it takes several to meet that one.
     """
     import grpc
 
@@ -165,15 +167,22 @@ def open_channel(
             if not peers:
                 raise
             break
+        if peer in peers:
+            break
         peers.append(peer)
+    address = peers[0].address
+    known.update((peer.certificate, peer) for peer in peers)
+    for peer in list(known.values()):
+        if peer.identity in revoked or time.time() > peer.expires:
+            del known[peer.certificate]
+    peers = list(known.values())
     credentials = grpc.ssl_channel_credentials(
-        "".join({peer.certificate for peer in peers}).encode(),
+        "".join(known).encode(),
         Path(tls.key).read_bytes(),
         Path(tls.cert).read_bytes(),
     )
     # gRPC might resolve the name to another server.
     host, _, port = endpoint.rpartition(":")
-    address = peers[0].address
     target = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
     name = ("grpc.ssl_target_name_override", host)
     same = host.startswith("[") or host == address
