@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import os
 import re
 import subprocess
 from collections.abc import Iterable, Iterator, Sequence
@@ -29,6 +30,8 @@ from harness.pg_server import (
 from harness.processes import HOST, TIMEOUT, wait_until
 
 MOVED, SEALED, NOT_ENTERED, OLD_SNAPSHOT = "AN001", "AN002", "AN003", "40001"
+UNIQUE_INDEXES = """SELECT relname FROM pg_index JOIN pg_class ON oid = indexrelid
+    WHERE (indisunique OR indisexclusion) AND relnamespace::regnamespace::text !~ '^(pg_|annulus$)'"""
 TABLES = "tables.toml"
 _databases = (f"test{number}" for number in itertools.count())
 
@@ -139,11 +142,24 @@ class PostgresCase(ControlCase):
             db.execute(";".join(f"{alter} REVOKE ALL ON {k} FROM {APP}" for k in kinds))
         return shard
 
+    def unique_per_shard(self) -> str:
+        """The line of the tables file that lists every unique constraint."""
+        shards = self.shards.values()
+        names = {name for shard in shards for (name,) in shard.sql(UNIQUE_INDEXES)}
+        # A database without an encoding returns bytes.
+        return f"unique_per_shard = {json.dumps(sorted(map(os.fsdecode, names)))}"
+
     def write_tables(
-        self, tables: Iterable[str], settings: str = "", tenant: str = "tenant_id"
+        self,
+        tables: Iterable[str],
+        settings: str = "",
+        tenant: str = "tenant_id",
+        confirms_uniques: bool = True,
     ) -> None:
         """Writes the file. `settings` is TOML, and may have sections of its own."""
         lines = [f'database = "{self.database}"', f'user = "{MOVER}"']
+        if confirms_uniques:
+            lines += [self.unique_per_shard()]
         lines += [f"slot_bits = {self.slot_bits}", settings]
         for name in tables:
             lines += ["[[table]]", f"name = {json.dumps(name)}"]

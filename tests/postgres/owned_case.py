@@ -35,6 +35,10 @@ class OwnedCase(PostgresCase):
         (self.directory / TABLES).write_text(re.sub("(?m)^undecided = .*", "", draft))
         return tomllib.loads(draft)
 
+    def confirm_uniques(self) -> None:
+        tables = self.directory / TABLES
+        tables.write_text(f"{self.unique_per_shard()}\n{tables.read_text()}")
+
     def list_table(self, section: str, name: str, tenant: str = "") -> None:
         with (self.directory / TABLES).open("a") as file:
             print(f'[[{section}]]\nname = "{name}"', file=file)

@@ -96,6 +96,7 @@ class Adoption(OwnedCase):
         report = self.postgres("install", first, code=REFUSED)
         for fix in re.findall(r"fix: (.*;)$", report, re.MULTILINE):
             first.psql(fix, user=APP)
+        self.confirm_uniques()
         self.install()
         with first.entered(self.slot(3)) as db:
             added = db.execute('INSERT INTO "Pages 0" VALUES (99, 3) RETURNING org_id')

@@ -37,6 +37,17 @@ class Conflicts(PostgresCase):
         for name in names.split():
             self.step(name)
 
+    def test_a_move_waits_until_the_file_lists_each_constraint_without_the_tenant(
+        self,
+    ) -> None:
+        listed = 'unique_per_shard = ["public.items_pkey"]'
+        self.write_tables(["items"], f"{listed}\n{GATE}", confirms_uniques=False)
+        refusal = self.step("copy", code=1)
+        self.assertIn("items_code_key on public.items (code)", refusal)
+        self.assertNotIn("items_pkey", refusal)
+        self.write_tables(["items"], GATE)
+        self.step("copy")
+
     @contextmanager
     def stalled(self, name: str, code: int = 0) -> Iterator[Future[str]]:
         """Holds a task at its first write to the target."""

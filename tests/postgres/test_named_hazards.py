@@ -133,7 +133,8 @@ class NamedHazards(OwnedCase):
         first = self.database_with(
             f"{UNIQUES} INSERT INTO people (org) VALUES (1)", self.version
         )
-        self.write_tables(["people", "badges", "visits"], tenant="org")
+        tables = ["people", "badges", "visits"]
+        self.write_tables(tables, tenant="org", confirms_uniques=False)
         self.list_table("reference", "users")
         self.grant()
         outputs = [self.postgres("install", first)]

@@ -6,16 +6,12 @@ use crate::{
     Connection, Error, Problem, TablesFile, catalog,
     error::At as _,
     install::{GUARD_VERSION, guard_version},
-    requirements::{consumers, privileges, repairs, unlisted},
+    requirements::{consumers, privileges, repairs, uniques, unlisted},
 };
 
 const ORPHANED_KEYS: &str = include_str!("../sql/catalog/orphaned_keys.sql");
 const READERS: &str = include_str!("../sql/catalog/readers.sql");
 const SHARED_KEYS: &str = include_str!("../sql/catalog/shared_keys.sql");
-const LOCAL_UNIQUES: &str = concat!(
-    include_str!("../sql/catalog/filled.sql"),
-    include_str!("../sql/catalog/local_uniques.sql")
-);
 const NARROW_COLUMNS: &str = concat!(
     include_str!("../sql/catalog/filled.sql"),
     include_str!("../sql/catalog/narrow_columns.sql")
@@ -36,6 +32,10 @@ pub(crate) async fn about_tables(
 ) -> Result<Vec<String>, Error> {
     let unlisted = unlisted::problems(db, config).await?;
     let mut notices: Vec<String> = unlisted.iter().map(Problem::sentence).collect();
+    if !config.is_for_tests {
+        let uniques = uniques::problems(db, config).await?;
+        notices.extend(uniques.iter().map(Problem::sentence));
+    }
     let orphans = catalog::problems(db, config, ORPHANED_KEYS).await?;
     notices.extend(orphans.iter().map(Problem::sentence));
     notices.extend(
@@ -64,19 +64,6 @@ pub(crate) async fn shared_keys(
          despite the foreign key(s) ",
         &keys,
         ". See docs/postgres/shared.md#change-a-shared-key",
-    ))
-}
-
-/// The constraints that two shards can violate together.
-pub(crate) async fn local_uniques(
-    db: &Connection,
-    config: &TablesFile,
-) -> Result<Vec<String>, Error> {
-    Ok(listing(
-        "each shard checks only its own rows for ",
-        &catalog::query(db, config, LOCAL_UNIQUES).await?,
-        ". Two shards can accept conflicting rows, and a move that brings them together fails. \
-         See docs/postgres/shared.md#keep-a-value-unique-across-shards",
     ))
 }
 

@@ -30,6 +30,8 @@ pub struct TablesFile {
     /// The reference tables that may differ between shards, as `name` or `schema.name`, and such columns, as
     /// `schema.name.column`.
     pub(crate) allow_differences: Vec<String>,
+    /// The unique indexes and exclusion constraints that need to hold only within a shard, as `name` or `schema.name`.
+    pub(crate) unique_per_shard: Vec<String>,
     /// The tables whose drafted entries the user has yet to check.
     pub(crate) undecided: Vec<String>,
     /// How long the mover may hold up a slot's new transactions while it waits for the open ones.
@@ -65,6 +67,7 @@ struct NewerKeys {
     local: Vec<ReferenceTable>,
     allow_consumers: Vec<String>,
     allow_differences: Vec<String>,
+    unique_per_shard: Vec<String>,
     undecided: Vec<String>,
     max_pause: Option<MaxPause>,
     shared: Option<Shared>,
@@ -72,12 +75,13 @@ struct NewerKeys {
     capacities: BTreeMap<String, Capacity>,
 }
 
-const NEWER_KEYS: [&str; 8] = [
+const NEWER_KEYS: [&str; 9] = [
     "undecided",
     "shared",
     "local",
     "allow_consumers",
     "allow_differences",
+    "unique_per_shard",
     "max_pause",
     "capacity",
     "capacities",
@@ -177,6 +181,7 @@ impl TablesFile {
             locals: newer.local,
             allow_consumers: newer.allow_consumers,
             allow_differences: newer.allow_differences,
+            unique_per_shard: newer.unique_per_shard,
             undecided: newer.undecided,
             max_pause: newer.max_pause.map_or(DEFAULT_MAX_PAUSE, |pause| pause.0),
             capacity: newer.capacity,
@@ -231,6 +236,7 @@ impl From<Config> for TablesFile {
             is_for_tests: false,
             allow_consumers: Vec::new(),
             allow_differences: Vec::new(),
+            unique_per_shard: Vec::new(),
             undecided: Vec::new(),
             max_pause: DEFAULT_MAX_PAUSE,
             capacity: None,

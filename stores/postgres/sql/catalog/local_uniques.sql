@@ -1,4 +1,5 @@
 -- The unique and exclusion constraints, and the unique indexes, that rows on two shards can violate together.
+-- The second column has the names by which the tables file can list one.
 -- One cannot if it compares a column for equality whose values each belong to one shard, as those of `separate` do.
 , separate(root, attname) AS (
     SELECT oid, tenant FROM moving WHERE depth = 0
@@ -15,7 +16,8 @@
     JOIN columns c ON (c.attrelid, c.attnum) = (conrelid, conkey[array_position(confkey, p.attnum)]) AND c.depth = 0
 )
 SELECT format('%s on %s (%s)', indexrelid::regclass, indrelid::regclass, (
-    SELECT string_agg(pg_get_indexdef(indexrelid, place, true), ', ' ORDER BY place) FROM generate_series(1, indnkeyatts) place))
+    SELECT string_agg(pg_get_indexdef(indexrelid, place, true), ', ' ORDER BY place) FROM generate_series(1, indnkeyatts) place)),
+    (SELECT ARRAY[relname::text, nspname || '.' || relname] FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = indexrelid)
 FROM moving m JOIN pg_index i ON indrelid = m.oid
 LEFT JOIN pg_constraint k ON conindid = indexrelid AND contype = 'x'
 WHERE (indisunique OR indisexclusion) AND NOT (SELECT relispartition FROM pg_class WHERE oid = indexrelid) AND NOT EXISTS (

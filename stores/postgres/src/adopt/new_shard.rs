@@ -189,7 +189,8 @@ impl NewShard {
 /// What works differently with a second shard. A real run prints these when it has checked all shards.
 async fn notes(source: &Connection, config: &TablesFile) -> Result<Vec<String>, Error> {
     let mut notes = notices::shared_keys(source, config).await?;
-    notes.extend(notices::local_uniques(source, config).await?);
+    let uniques = crate::requirements::uniques::problems(source, config).await?;
+    notes.extend(uniques.iter().map(crate::Problem::sentence));
     notes.extend(notices::narrow_columns(source, config).await?);
     Ok(notes)
 }

@@ -75,9 +75,6 @@ pub(super) async fn check(
         if !follows_migration {
             general.extend(side_effects(db, config).await?);
         }
-        if !config.is_for_tests {
-            general.extend(notices::local_uniques(db, config).await?);
-        }
         if members.len() > 1 {
             let narrow = notices::narrow_columns(db, config).await?;
             review.notes.extend(narrow.iter().cloned());

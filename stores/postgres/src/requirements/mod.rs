@@ -7,6 +7,7 @@ pub(crate) mod renumbering;
 pub(crate) mod repairs;
 mod sequences;
 pub(crate) mod stored_rows;
+pub(crate) mod uniques;
 pub(crate) mod unlisted;
 
 use crate::{

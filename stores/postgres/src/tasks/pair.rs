@@ -17,7 +17,7 @@ use crate::{
     Connection, Error, Problem, TableConfig, TablesFile,
     catalog::{Catalog, Column},
     install::check_installed,
-    requirements::{self, unlisted},
+    requirements::{self, uniques, unlisted},
 };
 
 /// Holds a temporary file of 140 kB until the transaction ends. A vacuum needs that space after the disk has filled.
@@ -91,6 +91,7 @@ impl<'a> Pair<'a> {
             try_join!(
                 unlisted::refuse(members[0], config),
                 unlisted::refuse(members[1], config),
+                uniques::refuse(members[0], config),
             )?;
             Ok::<_, Error>(catalog)
         };
