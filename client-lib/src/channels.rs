@@ -138,7 +138,9 @@ impl Channels {
 
     fn create(&self, endpoint: &Endpoint) -> Result<KeptChannel, DialError> {
         let (dial, address) = (self.dial.clone(), endpoint.clone());
-        let channel = KeptChannel::new(move || dial.node_channel(&address, STREAM_WINDOW))?;
+        let channel = KeptChannel::new(move || {
+            dial.node_channel(&address, STREAM_WINDOW, crate::dial::Pings::Frequent)
+        })?;
         Ok(channel.with_renewal(self.dial.credentials().cloned()))
     }
 

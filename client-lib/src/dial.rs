@@ -15,6 +15,21 @@ const HANDSHAKE_ALLOWANCE: Duration = Duration::from_secs(5);
 /// Snapshots and copied slots are megabytes in size. The default window would cost a round trip for every 64 KiB.
 pub(crate) const STREAM_WINDOW: u32 = 1 << 20;
 
+/// By default, gRPC's servers close a connection that pings more often than once in five minutes.
+const RARE_PING_INTERVAL: Duration = Duration::from_mins(6);
+const TCP_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+const TCP_PROBES: u32 = 3;
+
+/// How often a connection may ping its peer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Pings {
+    /// As any gRPC server allows.
+    #[default]
+    Rare,
+    /// As in [`DialSettings`], which also finds a frozen process.
+    Frequent,
+}
+
 /// Timeouts of one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DialSettings {
@@ -167,6 +182,11 @@ impl Dial {
         self.revocations.subscribe()
     }
 
+    /// Whether [`Pings::Rare`] has an effect. A custom transport may have no other way to notice a lost peer.
+    pub(crate) fn limits_pings(&self) -> bool {
+        !matches!(self.transport, Transport::Custom(_))
+    }
+
     /// Upgrades plain TCP to the TLS of `other`, if it has any.
     pub(crate) fn inherit_tls(self, other: &Self) -> Self {
         match (&self.transport, &other.transport) {
@@ -182,8 +202,18 @@ impl Dial {
         &self,
         endpoint: &Endpoint,
         stream_window: u32,
+        pings: Pings,
     ) -> Result<Channel, DialError> {
-        let address = self.address(endpoint)?;
+        let mut address = self.address(endpoint)?;
+        if pings == Pings::Rare && self.limits_pings() {
+            // The kernel's probes still find a host that has vanished.
+            address = address
+                .http2_keep_alive_interval(RARE_PING_INTERVAL)
+                .keep_alive_while_idle(false)
+                .tcp_keepalive(Some(TCP_PROBE_INTERVAL))
+                .tcp_keepalive_interval(Some(TCP_PROBE_INTERVAL))
+                .tcp_keepalive_retries(Some(TCP_PROBES));
+        }
         // A node in another language may not bound its responses' metadata.
         let address = address
             .initial_stream_window_size(stream_window)

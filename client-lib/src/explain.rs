@@ -76,12 +76,13 @@ pub(crate) fn is_transport(status: &Status) -> bool {
     status.source().is_some()
 }
 
-/// Whether the peer responded in another protocol, as a web server would. This matches the error text of
-/// h2 and tonic, which have no error kind for it. If the text changes, the outcome merely counts as
-/// unknown.
+/// Whether the peer does not speak HTTP/2, and so has read no request. This matches the error text of h2, which has
+/// no error kind for it. If the text changes, the outcome merely counts as unknown.
+pub(crate) fn is_no_http2(status: &Status) -> bool {
+    self::status(status).contains("frame with invalid size")
+}
+
+/// Whether the response was not gRPC, as from a web server, or from a proxy whose server has failed.
 pub(crate) fn is_no_grpc(status: &Status) -> bool {
-    let text = self::status(status);
-    ["invalid compression flag", "frame with invalid size"]
-        .iter()
-        .any(|sign| text.contains(sign))
+    self::status(status).contains("invalid compression flag")
 }

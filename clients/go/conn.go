@@ -219,8 +219,10 @@ func (c *Conn) interpret(target Target, r response) error {
 		return fmt.Errorf("%w: %s", rejection, status.Convert(r.err).Message())
 	case code == codes.DeadlineExceeded:
 		return fmt.Errorf("%w: %w", kind, context.DeadlineExceeded)
-	// Only a server sends trailers, so an error without them comes from the transport.
-	case len(r.trailer) == 0 && (code == codes.Unavailable || code == codes.Canceled):
+	// Only a server sends trailers, so an error without them comes from the transport. A proxy can send them too,
+	// but it does not say whether the call was misdirected.
+	case len(r.trailer) == 0 && code == codes.Canceled,
+		code == codes.Unavailable && (len(r.trailer) == 0 || r.get(headerMisdirected) == ""):
 		return fmt.Errorf("%w: %s", kind, status.Convert(r.err).Message())
 	}
 	return r.err

@@ -283,9 +283,25 @@ func TestABrokenCallIsRepeatedOnlyIfIdempotent(t *testing.T) {
 func TestANodesOwnErrorPassesThrough(t *testing.T) {
 	for _, call := range []caller{unary, serverStream, bidiStream} {
 		own := status.Error(codes.Unavailable, "the database is down")
-		a := newNode(t, "a", func(grpc.ServerStream, metadata.MD) error { return own })
+		a := newNode(t, "a", func(stream grpc.ServerStream, _ metadata.MD) error {
+			stream.SetTrailer(metadata.Pairs("annulus-misdirected", "false"))
+			return own
+		})
 		_, conn := connect(t, a)
 		if _, err := call(t.Context(), conn, annulus.AnyReplicaOf("k")); !errors.Is(err, own) || a.calls.Load() != 1 {
+			t.Errorf("found %v after %d calls", err, a.calls.Load())
+		}
+	}
+}
+
+func TestAProxysErrorHasAnUnknownOutcome(t *testing.T) {
+	for _, call := range []caller{unary, serverStream, bidiStream} {
+		a := newNode(t, "a", func(grpc.ServerStream, metadata.MD) error {
+			return status.Error(codes.Unavailable, "upstream reset")
+		})
+		_, conn := connect(t, a)
+		_, err := call(t.Context(), conn, annulus.Request{Key: []byte("k")})
+		if !errors.Is(err, annulus.ErrOutcomeUnknown) || a.calls.Load() != 1 {
 			t.Errorf("found %v after %d calls", err, a.calls.Load())
 		}
 	}

@@ -138,9 +138,13 @@ pub(super) fn classify(status: &Status) -> Outcome {
             wrong_role: crate::security::is_wrong_role(status),
         };
     }
-    if explain::is_no_grpc(status) {
+    if explain::is_no_http2(status) {
         let why = explain::status(status);
         return Outcome::NotDone(format!("not a gRPC server ({why})"));
+    }
+    if explain::is_no_grpc(status) {
+        let why = explain::status(status);
+        return Outcome::MayBeDone(format!("not a gRPC server, or a proxy's error ({why})"));
     }
     if explain::is_transport(status) {
         let why = explain::status(status);
@@ -172,9 +176,6 @@ pub(super) fn classify(status: &Status) -> Outcome {
         // The servers use this code for no leader, no quorum and shutdown. Nothing was appended to the
         // log.
         (Code::Unavailable, Some(_)) => Outcome::NotNow(explain::status(status)),
-        (Code::Unavailable, None) | (Code::ResourceExhausted, None) => {
-            Outcome::NotDone(explain::status(status))
-        }
         (Code::DeadlineExceeded, _) => Outcome::MayBeDone(explain::status(status)),
         (_, Some(v1::Refused { name, message }))
             if explain::is_denied(status) || QUOTAS.contains(&name.as_str()) =>
@@ -183,8 +184,10 @@ pub(super) fn classify(status: &Status) -> Outcome {
         }
         // Any other named rejection was decided before the request was proposed to Raft.
         (_, Some(v1::Refused { name, message })) => Outcome::Final(refused(name, message)),
+        // A proxy or a gRPC library refuses with these codes before it passes a request on. It knows nothing of
+        // earlier attempts.
         (Code::InvalidArgument | Code::OutOfRange, None) => {
-            Outcome::Final(AdminError::Invalid { message })
+            Outcome::Denied(AdminError::Invalid { message })
         }
         (
             Code::FailedPrecondition
@@ -195,11 +198,13 @@ pub(super) fn classify(status: &Status) -> Outcome {
             None,
         ) => {
             let name = format!("{:?}", status.code());
-            Outcome::Final(refused(name, message))
+            Outcome::Denied(refused(name, message))
         }
         (Code::Unimplemented, None) => Outcome::NotDone(UNSUPPORTED.to_owned()),
         (
             Code::Ok
+            | Code::Unavailable
+            | Code::ResourceExhausted
             | Code::Cancelled
             | Code::Unknown
             | Code::Aborted
@@ -231,7 +236,7 @@ mod tests {
             assert_eq!(classify(&with_details(code)), refused, "{code:?}");
         }
         let bare = Status::failed_precondition("text");
-        let Outcome::Final(AdminError::Refused { name, message, .. }) = classify(&bare) else {
+        let Outcome::Denied(AdminError::Refused { name, message, .. }) = classify(&bare) else {
             panic!("{bare:?} is a refusal without a name");
         };
         assert_eq!((&*name, &*message), ("FailedPrecondition", "text"));
@@ -242,7 +247,7 @@ mod tests {
         let invalid = classify(&Status::invalid_argument("empty id"));
         assert_eq!(
             invalid,
-            Outcome::Final(AdminError::Invalid {
+            Outcome::Denied(AdminError::Invalid {
                 message: "empty id".into()
             })
         );
@@ -257,7 +262,13 @@ mod tests {
         ));
         let proposed = with_details(Code::DeadlineExceeded);
         assert!(matches!(classify(&proposed), Outcome::MayBeDone(_)));
-        for code in [Code::Unknown, Code::Internal, Code::Aborted] {
+        for code in [
+            Code::Unknown,
+            Code::Internal,
+            Code::Aborted,
+            Code::Unavailable,
+            Code::ResourceExhausted,
+        ] {
             let bare = Status::new(code, "text");
             assert!(matches!(classify(&bare), Outcome::MayBeDone(_)), "{code:?}");
         }

@@ -4,7 +4,7 @@ use std::{
     collections::HashMap,
     convert::Infallible,
     sync::{
-        Arc, Weak,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll},
@@ -53,6 +53,11 @@ pub struct Call {
     calls: Arc<Calls>,
     /// The detached writes before it arrived.
     detached_before: u64,
+    /// Whether its handler has cloned a handle for its tasks.
+    has_own_handle: AtomicBool,
+    /// Set when such a handler returns a stream: the detached writes to its slot until then. From then on, no write
+    /// to another slot counts for it unless it comes through that handle.
+    streams_since: OnceLock<u64>,
 }
 
 /// For whom a handle writes outside a handler's own task.
@@ -72,7 +77,11 @@ impl Default for Origin {
 
 impl Clone for Origin {
     fn clone(&self) -> Self {
-        match (CALL.try_with(Arc::downgrade), self) {
+        let claim = |call: &Arc<Call>| {
+            call.has_own_handle.store(true, Ordering::Relaxed);
+            Arc::downgrade(call)
+        };
+        match (CALL.try_with(claim), self) {
             (Ok(call), _) => Self::Call(call),
             (Err(_), Self::Call(call)) => Self::Call(call.clone()),
             (Err(_), Self::Background) => Self::Background,
@@ -88,6 +97,10 @@ impl Calls {
             return detached.all;
         };
         detached.by_slot.get(&slot).copied().unwrap_or(0) + detached.unclaimed
+    }
+
+    fn detached_writes_to(&self, slot: Slot) -> u64 {
+        self.0.lock().by_slot.get(&slot).copied().unwrap_or(0)
     }
 
     /// Keeps every request that may have caused a write from being repeated.
@@ -120,7 +133,19 @@ impl Call {
     #[must_use]
     pub(crate) fn may_have_written(&self) -> bool {
         self.has_written.load(Ordering::Relaxed)
-            || self.calls.detached_writes(self.routed) != self.detached_before
+            || match self.routed.zip(self.streams_since.get()) {
+                Some((slot, before)) => self.calls.detached_writes_to(slot) != *before,
+                None => self.calls.detached_writes(self.routed) != self.detached_before,
+            }
+    }
+
+    /// Notes that the handler has returned. A stream can stay open for hours, so some job will write meanwhile.
+    fn begin_response(&self) {
+        let Some(slot) = self.routed else { return };
+        let before = self.calls.detached_writes_to(slot);
+        if self.has_own_handle.load(Ordering::Relaxed) && !self.may_have_written() {
+            self.streams_since.get_or_init(|| before);
+        }
     }
 
     /// How long the current task may wait for its closure's turn. Half of a call's time stays for the closure. A
@@ -186,9 +211,13 @@ where
             has_written: AtomicBool::new(false),
             calls: Arc::clone(&self.calls),
             detached_before: self.calls.detached_writes(routed),
+            has_own_handle: AtomicBool::new(false),
+            streams_since: OnceLock::new(),
         });
         let response = CALL.scope(Arc::clone(&call), self.service.call(request));
         Box::pin(async move {
+            let mut response = response.await?.map(Body::new);
+            call.begin_response();
             let correct = move |status: &mut HeaderMap| {
                 let code = status.get(Status::GRPC_STATUS);
                 if code.is_some_and(|code| Code::from_bytes(code.as_bytes()) == Code::Unavailable)
@@ -197,7 +226,6 @@ where
                     make_unknown(status);
                 }
             };
-            let mut response = response.await?.map(Body::new);
             if response.headers().contains_key(Status::GRPC_STATUS) {
                 correct(response.headers_mut());
                 return Ok(response);
@@ -226,4 +254,48 @@ fn make_unknown(status: &mut HeaderMap) {
     );
     // The message is percent-encoded, so it is always a valid header value.
     let _ = Status::unknown(message).add_header(status);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs a handler for slot 1 that returns a stream. Returns its call, and its handle if it takes one.
+    fn streaming(calls: &Arc<Calls>, takes_handle: bool) -> (Arc<Call>, Option<Origin>) {
+        let routed = Some(Slot(1));
+        let call = Arc::new(Call {
+            routed,
+            deadline: None,
+            has_written: AtomicBool::new(false),
+            calls: Arc::clone(calls),
+            detached_before: calls.detached_writes(routed),
+            has_own_handle: AtomicBool::new(false),
+            streams_since: OnceLock::new(),
+        });
+        let shared = Origin::default();
+        let handle = CALL.sync_scope(Arc::clone(&call), || takes_handle.then(|| shared.clone()));
+        call.begin_response();
+        (call, handle)
+    }
+
+    #[test]
+    fn a_stream_counts_only_writes_to_its_slot_or_through_its_handle() {
+        for (takes_handle, slot, is_own, counts) in [
+            (true, 2, false, false),
+            (true, 1, false, true),
+            (true, 2, true, true),
+            // Its tasks can only be using a shared handle.
+            (false, 2, false, true),
+        ] {
+            let calls = Arc::default();
+            let (call, handle) = streaming(&calls, takes_handle);
+            let origin = handle.filter(|_| is_own).unwrap_or_default();
+            calls.count_write(Slot(slot), &origin);
+            assert_eq!(
+                call.may_have_written(),
+                counts,
+                "{takes_handle} {slot} {is_own}"
+            );
+        }
+    }
 }

@@ -5,17 +5,21 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use annulus_daemon::listener::{MAX_UNREAD_STREAMS, STREAM_WINDOW};
 use annulus_ring::Endpoint;
-use annulus_security::KeptChannel;
-use http::{Request, Response};
-use http_body_util::BodyExt as _;
+use annulus_security::{KeptChannel, MISDIRECTED_HEADER};
+use bytes::Bytes;
+use futures::{StreamExt as _, future::ready};
+use http::{HeaderMap, Request, Response, StatusCode};
+use http_body::Frame;
+use http_body_util::{BodyStream, StreamBody};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::{Status, body::Body};
+use tonic::{Code, Status, body::Body};
 use tower::ServiceExt as _;
 
+use super::headers;
 use crate::{
     channels::{Addressee, MAX_CHANNELS},
-    dial::{Dial, DialError},
+    dial::{Dial, DialError, Pings},
     explain::{self, never_sent},
     router::{CallError, Unserved},
 };
@@ -42,6 +46,8 @@ pub struct Pool {
 #[derive(Debug, Default)]
 struct Node {
     connections: Vec<Connection>,
+    /// Frequent once a response has shown that the node runs our server.
+    pings: Pings,
     /// By method, the calls whose response has begun. Each holds a clone.
     streams: BTreeMap<String, Arc<()>>,
 }
@@ -96,13 +102,36 @@ impl Pool {
                 return Err(CallError::Unknown(cause.into()));
             }
         };
+        if response.headers().contains_key(MISDIRECTED_HEADER) {
+            self.allow_pings(endpoint);
+        } else if let Some(cause) = proxy_failure(&response) {
+            return Err(CallError::Unknown(cause.into()));
+        }
+        if response.headers().contains_key(Status::GRPC_STATUS) {
+            // The response has no body, and a forwarder must pass it on as such.
+            return Ok(response);
+        }
         let open = (channel, self.open_stream(endpoint, method));
         Ok(response.map(|body| {
-            Body::new(body.map_err(move |status| {
+            // A broken body repeats its error without end.
+            let frames = BodyStream::new(body).scan(false, move |is_broken, frame| {
                 let _until_dropped = &open;
-                interrupted(&status)
-            }))
+                let was_broken = std::mem::replace(is_broken, frame.is_err());
+                let frame = frame.unwrap_or_else(|status| interrupted(&status));
+                ready((!was_broken).then_some(Ok::<_, Status>(frame)))
+            });
+            Body::new(StreamBody::new(frames))
         }))
+    }
+
+    /// Makes further calls use connections that notice a frozen node. The others close with their last call.
+    fn allow_pings(&self, endpoint: &Endpoint) {
+        if self.dial.limits_pings()
+            && let Some(node) = self.nodes.lock().get_mut(endpoint)
+            && std::mem::replace(&mut node.pings, Pings::Frequent) == Pings::Rare
+        {
+            node.connections.clear();
+        }
     }
 
     /// The connection for the next call, or `None` if `method` has reached its limit.
@@ -119,7 +148,7 @@ impl Pool {
         if node.streams.get(method).map_or(0, holders) >= MAX_OPEN_STREAMS {
             return Ok(None);
         }
-        let connections = &mut node.connections;
+        let (connections, pings) = (&mut node.connections, node.pings);
         let is_idle = |connection: &Connection| {
             holders(&connection.channel) == 0 && now - connection.used >= IDLE_TIMEOUT
         };
@@ -130,7 +159,8 @@ impl Pool {
             |connection: &Connection| holders(&connection.channel) >= CALLS_PER_CONNECTION;
         if connections.len() < MAX_CONNECTIONS && connections.iter().all(is_full) {
             let (dial, address) = (self.dial.clone(), endpoint.clone());
-            let channel = KeptChannel::new(move || dial.node_channel(&address, STREAM_WINDOW))?;
+            let channel =
+                KeptChannel::new(move || dial.node_channel(&address, STREAM_WINDOW, pings))?;
             connections.push(Connection {
                 channel: Arc::new(channel.with_renewal(self.dial.credentials().cloned())),
                 used: now,
@@ -157,8 +187,25 @@ impl Pool {
     }
 }
 
-/// The status of a response that broke off. tonic derives its code from the kind of reset, and `UNAVAILABLE` would claim
-/// that the call was not applied. A handler's own status arrives in the trailers instead.
-fn interrupted(status: &Status) -> Status {
-    Status::unknown(format!("the response broke off: {}", status.message()))
+/// Describes a response that is not from our server, if a proxy may have sent it after it had passed the request on.
+fn proxy_failure(response: &Response<Body>) -> Option<String> {
+    if response.status() != StatusCode::OK {
+        return Some(format!(
+            "the response has HTTP status {}",
+            response.status()
+        ));
+    }
+    let status = Status::from_header_map(response.headers())?;
+    (status.code() == Code::Unavailable && !response.headers().contains_key(headers::REFUSED))
+        .then(|| format!("unavailable, but not refused: {}", status.message()))
+}
+
+/// The trailers of a response that broke off. tonic derives a code from the kind of reset, and `UNAVAILABLE` would claim
+/// that the call was not applied. If a forwarder passed the error on, its caller would see only another reset.
+fn interrupted(cause: &Status) -> Frame<Bytes> {
+    let status = Status::unknown(format!("the response broke off: {}", cause.message()));
+    let mut trailers = HeaderMap::new();
+    // The message is percent-encoded, so it is always a valid header value.
+    let _ = status.add_header(&mut trailers);
+    Frame::trailers(trailers)
 }

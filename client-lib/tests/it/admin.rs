@@ -625,7 +625,8 @@ async fn old_web_server() -> (String, JoinHandle<()>) {
 async fn endpoint_of_another_service_is_skipped_and_named_in_the_error() {
     let (_, good, _server) = Admin::start(done).await;
     let webs = [web_server().await, old_web_server().await];
-    for (web, _server) in &webs {
+    // A page over HTTP/2 could be a proxy's, which has passed the request on.
+    for ((web, _server), may_be_done) in webs.iter().zip([true, false]) {
         for seed in 0..4 {
             client(&[web, &good], seed).join_node(join()).await.unwrap();
         }
@@ -640,7 +641,8 @@ async fn endpoint_of_another_service_is_skipped_and_named_in_the_error() {
         assert!(error.to_string().contains("not a gRPC server"), "{error}");
         let short = client(&[web], 0).with_deadline(Duration::from_millis(300));
         let error = short.join_node(join()).await.unwrap_err();
-        assert!(matches!(error, AdminError::Unavailable { .. }), "{error:?}");
+        let is_unavailable = matches!(error, AdminError::Unavailable { .. });
+        assert_eq!(is_unavailable, !may_be_done, "{error:?}");
     }
 
     // A gRPC server without the admin service.

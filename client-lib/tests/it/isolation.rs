@@ -462,7 +462,8 @@ async fn a_response_that_breaks_off_has_an_unknown_outcome() {
             body.send_reset(h2::Reason::REFUSED_STREAM);
             flush().await;
         }
-        let status = response.into_body().collect().await.unwrap_err();
+        let ended = response.into_body().collect().await.unwrap();
+        let status = tonic::Status::from_header_map(ended.trailers().unwrap()).unwrap();
         assert_eq!(status.code(), Code::Unknown, "{status}");
     }
 }

@@ -53,7 +53,7 @@ enum Link {
 }
 
 /// The start of each row, and the calls that end in that way.
-const ROWS: [(&str, &[Ending]); 11] = {
+const ROWS: [(&str, &[Ending]); 12] = {
     use Ending::*;
     [
         (
@@ -97,6 +97,10 @@ const ROWS: [(&str, &[Ending]); 11] = {
                 Method("Truncate"),
             ],
         ),
+        (
+            "A proxy answers",
+            &[Method("BadGateway"), Method("BareUnavailable")],
+        ),
     ]
 };
 
@@ -136,6 +140,8 @@ fn handler(applied: watch::Sender<usize>, received: watch::Receiver<bool>) -> Ha
                     .body(ending_with(&Status::ok("")).into_body())
                     .unwrap(),
                 "LargeTrailer" => ending_with(&Status::ok("x".repeat(200_000))),
+                "BadGateway" => Response::builder().status(502).body(Body::empty()).unwrap(),
+                "BareUnavailable" => Status::unavailable("upstream reset").into_http(),
                 "Hang" => pending().await,
                 "TimeOut" => {
                     // Holds up the caller's timer too, so that the caller finds this answer first.

@@ -115,6 +115,7 @@ func (e *Error) foreign() bool { return e.Reason == WrongCluster || e.Reason == 
 // denied reports whether the attempt was refused before the server looked at its request ID. An earlier
 // attempt may then still have been applied.
 func (e *Error) denied() bool {
-	return e.Code == codes.PermissionDenied || e.Code == codes.Unauthenticated ||
+	// A refusal without a reason comes from a proxy or a gRPC library.
+	return e.kind == ErrRefused && e.Reason == "" || e.Code == codes.PermissionDenied || e.Code == codes.Unauthenticated ||
 		slices.Contains([]Reason{"RateLimited", "TooManyConnections", "TooManyStreams", Recovering}, e.Reason)
 }

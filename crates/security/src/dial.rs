@@ -110,6 +110,8 @@ impl Tls {
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(endpoint.get_tcp_nodelay());
         tcp.set_keepalive(endpoint.get_tcp_keepalive());
+        tcp.set_keepalive_interval(endpoint.get_tcp_keepalive_interval());
+        tcp.set_keepalive_retries(endpoint.get_tcp_keepalive_retries());
         if let Some(limit) = endpoint.get_connect_timeout() {
             tcp.set_connect_timeout(Some(limit));
             endpoint = endpoint.connect_timeout(limit.saturating_add(HANDSHAKE_TIMEOUT));
