@@ -43,6 +43,8 @@ pub struct Services {
     pub routes: RoutesBuilder,
     /// Full names of the services that the ring's clients and nodes may call under TLS.
     pub allowed: Vec<&'static str>,
+    /// Full names of the services that the ring's clients may not call under TLS.
+    pub closed_to_clients: Vec<&'static str>,
     /// Full names of the services that reflection lists.
     pub reflected: Vec<&'static str>,
     /// Encoded `FileDescriptorSet`s that describe `reflected`.
@@ -275,7 +277,7 @@ impl Services {
     {
         let routes = self.routes.routes();
         let routes = annulus_proto::grpc::standard(routes, &self.reflected, &self.descriptors);
-        let routes = gate.routes_with(routes, &self.allowed);
+        let routes = gate.routes_closing(routes, &self.allowed, &self.closed_to_clients);
         let serving = annulus_daemon::listener::serve(routes, incoming, stop);
         tokio::spawn(async move {
             if let Err(error) = serving.await {

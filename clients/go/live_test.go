@@ -88,7 +88,7 @@ func (c *cluster) run(identity string, args ...string) (output []byte) {
 
 func (c *cluster) issue(role, name string) {
 	if c.secure {
-		c.run("", "cert", "issue", "--dir", ".", "--role", role, "--name", name)
+		c.run("", "cert", "issue", "--dir", ".", "--role", role, "--name", name, "--all-rings")
 	}
 }
 

@@ -1,5 +1,6 @@
 //! The ledger example, whose nodes use `annulus-node`.
 
+mod access;
 mod backups;
 mod changes;
 

@@ -89,7 +89,7 @@ class Cluster:
         """Creates or replaces the holder's certificate and key."""
         self.roles[name] = role
         line = f"cert issue --dir {self.issuer} --role {role} --name {name} --out new"
-        self._execute([BINARY, *line.split()])
+        self._execute([BINARY, *line.split(), "--all-rings"])
         for file in (f"{name}.crt", f"{name}.key"):
             (self.directory / "new" / file).replace(self.directory / file)
 

@@ -57,8 +57,9 @@ class AlertMetricsTest(unittest.TestCase):
         return result.stdout
 
     def start(self, name: str, role: str, line: str, flag: str = "--metrics") -> None:
+        holder = role if "--ring" in role else f"{role} --all-rings"
         self.annulus(
-            f"cert issue --dir pki --name {name} --role {role} --host {HOST}", ""
+            f"cert issue --dir pki --name {name} --role {holder} --host {HOST}", ""
         )
         port = self.ports[name] = free_port()
         self.processes.spawn(

@@ -14,7 +14,9 @@ class TlsCase(GatewayCase):
         for authority in ("ours", "theirs"):
             folder = f"--dir {cls.processes.directory / authority}"
             cls.fleet.run(f"cert init {folder}")
-            cls.fleet.run(f"cert issue {folder} --role client --name client")
+            cls.fleet.run(
+                f"cert issue {folder} --role client --name client --all-rings"
+            )
             server = f"--role server --name server --host {HOST}"
             cls.fleet.run(f"cert issue {folder} {server}")
 

@@ -49,7 +49,7 @@ pub struct IssueArgs {
     /// Directory that holds ca.crt and ca.key
     #[arg(long)]
     dir: PathBuf,
-    /// One of viewer, client, node, operator, admin, server and relay
+    /// One of viewer, client, node, operator, admin, server, relay and backup
     #[arg(long)]
     role: Role,
     /// Name of the holder; for a node, the same as its --node
@@ -58,9 +58,12 @@ pub struct IssueArgs {
     /// DNS names or IP addresses of a server, relay or node; repeatable [default: loopback]
     #[arg(long = "host", value_name = "HOST,..", value_delimiter = ',', value_parser = trimmed::<String>)]
     hosts: Vec<String>,
-    /// Limit access to these rings; repeatable [default: all rings]
+    /// Limit access to these rings; repeatable
     #[arg(long = "ring", value_name = "RING,..", value_delimiter = ',', value_parser = trimmed::<RingName>)]
     rings: Vec<RingName>,
+    /// Allow every ring, also future ones. A client, node, operator or backup needs this or --ring
+    #[arg(long, conflicts_with = "rings")]
+    all_rings: bool,
     /// Lifetime of the certificate; it never outlives the CA
     #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = parse_duration)]
     valid_for: Duration,
@@ -90,6 +93,16 @@ fn issue(args: &IssueArgs) -> Result<Written> {
         return Err(Failure::usage(
             "the name ca is reserved for the CA's files",
             "choose another --name",
+        ));
+    }
+    let reaches_data = matches!(
+        args.role,
+        Role::Client | Role::Node | Role::Operator | Role::Backup
+    );
+    if reaches_data && args.rings.is_empty() && !args.all_rings {
+        return Err(Failure::usage(
+            format!("a certificate with role {} needs its rings", args.role),
+            "add --ring RING, or --all-rings to allow every ring",
         ));
     }
     let rings = args.rings.iter().map(RingName::as_str);

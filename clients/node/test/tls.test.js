@@ -20,7 +20,8 @@ async function cluster(t) {
   const run = (line) => execFileSync(BINARY, line.trim().split(' '), { cwd, stdio: 'pipe' });
   const start = (line) => processes.push(spawn(BINARY, line.split(' '), { cwd, stdio: 'ignore' }));
   const issue = (role, name, flags = '', ca = 'ours') => {
-    run(`cert issue --dir ${ca} --role ${role} --name ${name} ${flags}`);
+    const rings = flags.includes('--ring') ? '' : ' --all-rings';
+    run(`cert issue --dir ${ca} --role ${role} --name ${name}${rings} ${flags}`);
     return { ca: join(cwd, 'ours/ca.crt'), cert: join(cwd, ca, `${name}.crt`), key: join(cwd, ca, `${name}.key`) };
   };
   const [server, node] = await freeEndpoints(2);

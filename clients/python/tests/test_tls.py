@@ -65,6 +65,7 @@ class MutualTls(unittest.TestCase):
 
     @classmethod
     def issue(cls, role, name, flags="", ca="ours"):
+        flags += "" if "--ring" in flags else " --all-rings"
         cls.command(f"cert issue --dir {ca} --role {role} --name {name} {flags}")
         files = ("ours/ca.crt", f"{ca}/{name}.crt", f"{ca}/{name}.key")
         return Tls(*(cls.folder / file for file in files))
@@ -182,9 +183,9 @@ class MutualTls(unittest.TestCase):
             self.assertIn("handshake", client.status().last_error.lower())
 
     def test_the_watch_connects_through_a_load_balancer(self):
-        other, _ = self.scripted("relay", "behind")
+        others = [self.scripted("relay", f"behind{n}")[0] for n in range(11)]
         with (
-            self.trials_reach(other, self.server),
+            self.trials_reach(*others, self.server),
             Client(self.server, "users", tls=self.app) as client,
         ):
             self.assertTrue(client.wait_for(1, 60), client.status())

@@ -25,11 +25,13 @@ pub enum Role {
     Server,
     /// Watches rings and republishes them.
     Relay,
+    /// Saves the servers' backups, and exports data.
+    Backup,
 }
 
 impl Role {
     /// Every role.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Viewer,
         Self::Client,
         Self::Node,
@@ -37,6 +39,7 @@ impl Role {
         Self::Admin,
         Self::Server,
         Self::Relay,
+        Self::Backup,
     ];
 
     /// The name used in certificates.
@@ -50,6 +53,7 @@ impl Role {
             Self::Admin => "admin",
             Self::Server => "server",
             Self::Relay => "relay",
+            Self::Backup => "backup",
         }
     }
 
@@ -78,7 +82,7 @@ impl FromStr for Role {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let expected = "viewer, client, node, operator, admin, server or relay";
+        let expected = "viewer, client, node, operator, admin, server, relay or backup";
         Self::ALL
             .into_iter()
             .find(|role| role.as_str() == text)

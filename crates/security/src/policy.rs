@@ -1,6 +1,6 @@
 //! Which roles may call each RPC. An RPC that is not listed is denied.
 
-use crate::Role::{self, Admin, Client, Node, Operator, Server, Viewer};
+use crate::Role::{self, Admin, Backup, Client, Node, Operator, Server, Viewer};
 
 /// How an RPC treats an identity that is limited to some rings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,8 +108,14 @@ pub fn lookup(path: &str) -> Option<Policy> {
             unbuffered(OPERATORS, Scope::NodeRing)
         }
         ("annulus.shard.v1.Shard", "Read") => unbuffered(&[Node], Scope::NodeRing),
-        ("annulus.kv.v1.Kv", "Get" | "Put" | "Delete" | "Batch" | "Txn")
-        | ("annulus.kv.v1.Export", "ReadPages" | "ReadTags" | "ImportTag") => DATA,
+        ("annulus.kv.v1.Kv", "Get" | "Put" | "Delete" | "Batch" | "Txn") => DATA,
+        // The handlers of these show an operator only whether keys exist.
+        ("annulus.kv.v1.Export", "ReadPages" | "ReadTags") => {
+            unbuffered(&[Backup, Client, Node, Operator, Admin], Scope::NodeRing)
+        }
+        ("annulus.kv.v1.Export", "ImportKeys" | "ImportTag") => {
+            unbuffered(&[Client, Node, Operator, Admin], Scope::NodeRing)
+        }
         ("grpc.health.v1.Health", "Check" | "List" | "Watch") => read(EVERYONE, Scope::Any),
         (
             "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",
@@ -147,10 +153,11 @@ fn admin(method: &str) -> Option<Policy> {
         }
 
         "BeginRecovery" => change(&[Admin], Scope::RingInField2),
+        "SaveBackup" => change(&[Admin, Backup], Scope::Cluster),
         "ListRevoked" => read(&[Admin], Scope::Cluster),
         "InitCluster" | "FinalizeUpgrade" | "VerifyState" | "AddServer" | "RemoveServer"
-        | "ReplaceServer" | "SetServerAddress" | "TransferLeadership" | "SaveBackup"
-        | "RevokeIdentity" | "RestoreIdentity" => change(&[Admin], Scope::Cluster),
+        | "ReplaceServer" | "SetServerAddress" | "TransferLeadership" | "RevokeIdentity"
+        | "RestoreIdentity" => change(&[Admin], Scope::Cluster),
         _ => return None,
     })
 }

@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 pub use self::txn::{TxnRequest, TxnResult};
 pub(crate) use self::{
     batch::Progress,
-    scan::{Piece, Scan},
+    scan::{Piece, Reads, Scan},
 };
 use crate::{
     limits::{self, LimitError},

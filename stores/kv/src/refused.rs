@@ -14,6 +14,8 @@ pub(crate) const WRONG_RING: &str = "WrongRing";
 pub(crate) const WRONG_NODE: &str = "WrongNode";
 /// The error name for an export whose slot numbers are no longer valid.
 pub(crate) const RENUMBERED: &str = "Renumbered";
+/// The error name for a key or tag that an import leaves alone, because it has changed since the import began.
+pub(crate) const CHANGED: &str = "Changed";
 
 /// Why a request was not served. Every cause but [`Cause::Unknown`] means that it had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

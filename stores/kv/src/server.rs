@@ -11,6 +11,7 @@ pub(crate) mod backpressure;
 pub(crate) mod export;
 pub(crate) mod full_peers;
 pub(crate) mod idle;
+pub(crate) mod import;
 pub(crate) mod lane;
 pub(crate) mod node;
 pub(crate) mod peers;

@@ -67,10 +67,15 @@ fn cert_issue_refuses_wildcard_addresses_and_warns_if_a_renewal_changes_hosts_or
         ("::", 2, "wildcard", false),
         ("a,::1", 0, "wrote", false),
         ("::1,a --out same", 0, "wrote", false),
-        ("a --out hosts", 0, "old: annulus://node/n, ::1, a", true),
-        ("a,::1 --ring r --out rings", 0, "ring=r", true),
+        (
+            "a --out hosts",
+            0,
+            "old: annulus://node/n?ring=r, ::1, a",
+            true,
+        ),
+        ("a,::1 --ring s --out rings", 0, "ring=s", true),
     ] {
-        let args = format!("cert issue --dir . --role node --name n --host {args}");
+        let args = format!("cert issue --dir . --role node --ring r --name n --host {args}");
         let text = check(&mut home.annulus(&args), code, expected);
         assert_eq!(text.contains("warning"), warns, "{text}");
     }

@@ -1,7 +1,7 @@
 //! Calls every RPC as every role and with no certificate, at the leader, both followers, a node and a relay.
 
 use annulus_security::{
-    Role::{self, Admin, Client, Node, Operator, Server, Viewer},
+    Role::{self, Admin, Backup, Client, Node, Operator, Server, Viewer},
     policy::{self, Scope},
 };
 use annulus_test_doubles::http1::{exchange, post};
@@ -29,10 +29,13 @@ fn roles(rpc: &Rpc) -> &'static [Role] {
         | ("Admin", "GetSnapshot" | "GetDecodedSnapshot", _) => &Role::ALL,
         ("Raft", ..) => &[Server],
         ("Link" | "Peer" | "Replica", ..) => &[Node],
-        ("Kv" | "Export", ..) => &[Client, Node],
+        ("Kv", ..) => &[Client, Node],
+        ("Export", "ReadPages" | "ReadTags", _) => &[Backup, Client, Node],
+        ("Export", ..) => &[Client, Node, Operator, Admin],
         ("Mover", "ListMoves", _) => &[Viewer, Operator, Admin, Server],
         ("Mover", ..) => &[Operator, Admin],
         ("Admin", "BeginRecovery", _) => &[Admin],
+        ("Admin", "SaveBackup", _) => &[Admin, Backup],
         ("Admin", method, Some(_))
             if rpc.returns_mutation || ["ListAudit", "RunNodeTask"].contains(&method) =>
         {
@@ -50,6 +53,11 @@ fn is_self_service(rpc: &Rpc, role: Role) -> bool {
     role == Node && ["JoinNode", "DrainNode", "AbortChange", "GetRing"].contains(&rpc.method)
 }
 
+/// Whether the role may only ask if there is data, as an import does. These tests ask for the data itself.
+fn may_only_look(rpc: &Rpc, role: Role) -> bool {
+    [Operator, Admin].contains(&role) && ["ReadPages", "ReadTags"].contains(&rpc.method)
+}
+
 #[derive(Clone, Copy, PartialEq)]
 enum Rings {
     All,
@@ -59,7 +67,7 @@ enum Rings {
 
 fn permitted(rpc: &Rpc, role: Role, rings: Rings) -> bool {
     let roles = roles(rpc);
-    let cluster_wide = roles == [Admin] && rpc.ring_field().is_none();
+    let cluster_wide = roles[0] == Admin && rpc.ring_field().is_none();
     let about_a_ring = rpc.ring_field().is_some()
         || matches!(rpc.service, "Link" | "Peer" | "Replica" | "Kv" | "Export");
     roles.contains(&role)
@@ -179,7 +187,9 @@ fn every_rpc_has_an_access_policy_with_the_expected_roles_and_ring_scope() {
         for role in Role::ALL {
             assert_eq!(
                 policy.allows(role),
-                roles(&rpc).contains(&role) || is_self_service(&rpc, role),
+                roles(&rpc).contains(&role)
+                    || is_self_service(&rpc, role)
+                    || may_only_look(&rpc, role),
                 "{path} as {role}"
             );
         }

@@ -12,7 +12,7 @@ use std::{
 
 use annulus_kv::{
     KvClient, TxnRequest,
-    backup::{self, BackupError, Item, Options, Summary, Totals},
+    backup::{self, BackupError, EmptyRing, Item, Options, Summary, Totals},
     limits,
 };
 use annulus_ring::{Lookup, RingName};
@@ -233,22 +233,26 @@ pub async fn import(global: &Global, args: &ImportArgs) -> Result {
     if verified.is_some_and(|summary| summary.totals.tags > 0) && args.tag.is_empty() {
         require_transactions(&kv).await?;
     }
-    if !args.overwrite {
-        require_empty(&kv, args).await?;
-    }
+    let empty = match args.overwrite {
+        true => None,
+        false => Some(require_empty(&kv, args).await?),
+    };
     let (mut written, mut report) = (Totals::default(), progress("imported"));
     let options = args.transfer.options();
-    let imported = backup::import_selected(
-        &kv,
-        &mut input,
-        options,
-        |item| selection.wants(item),
-        |totals| {
-            written = totals;
-            report(totals);
-        },
-    );
-    let imported = imported.await;
+    let progress = |totals| {
+        written = totals;
+        report(totals);
+    };
+    let imported = match &empty {
+        Some(empty) => {
+            backup::import_into_empty(&kv, &mut input, options, empty, print_skipped, progress)
+                .await
+        }
+        None => {
+            let wanted = |item: Item<'_>| selection.wants(item);
+            backup::import_selected(&kv, &mut input, options, wanted, progress).await
+        }
+    };
     let mut summary = imported.map_err(|error| import_failure(&args.file, error, written))?;
     for tag in selection.missing {
         if !args.delete_missing {
@@ -276,6 +280,13 @@ pub async fn import(global: &Global, args: &ImportArgs) -> Result {
     render::print(global.output, &Report::of(&summary))?;
     eprintln!("imported into ring {}", args.ring);
     Ok(())
+}
+
+fn print_skipped(item: Item<'_>) {
+    match item {
+        Item::Key(name) => eprintln!("skipped key {}", key::show(name)),
+        Item::Tag(name) => eprintln!("skipped tag {}", key::show(name)),
+    }
 }
 
 fn named_tags(args: &ImportArgs) -> Result<BTreeSet<Vec<u8>>> {
@@ -367,10 +378,10 @@ impl Selection {
     }
 }
 
-/// Fails before the first write if the ring takes no tags. An empty transaction tells.
+/// Fails before the first write if the ring takes no tags.
 async fn require_transactions(kv: &KvClient) -> Result {
-    match kv.txn(TxnRequest::new("\0probe")).await {
-        Ok(_) => Ok(()),
+    match backup::check_takes_tags(kv).await {
+        Ok(()) => Ok(()),
         Err(error) => Err({
             eprintln!(
                 "the file has tags, so it needs a ring with transactions; nothing was imported"
@@ -380,14 +391,14 @@ async fn require_transactions(kv: &KvClient) -> Result {
     }
 }
 
-async fn require_empty(kv: &KvClient, args: &ImportArgs) -> Result {
+async fn require_empty(kv: &KvClient, args: &ImportArgs) -> Result<EmptyRing> {
     let (ring, overwrite) = (
         &args.ring,
         "add --overwrite to replace the keys that are in the file",
     );
-    match backup::is_empty(kv, args.transfer.options()).await {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(Failure::refused(
+    match EmptyRing::find(kv, args.transfer.options()).await {
+        Ok(Some(empty)) => Ok(empty),
+        Ok(None) => Err(Failure::refused(
             format!("ring {ring} already has keys"),
             format!("import into an empty ring, or {overwrite}"),
         )),
@@ -467,6 +478,11 @@ fn import_failure(file: &Path, error: BackupError, written: Totals) -> Failure {
         BackupError::NotAnExport | BackupError::UnknownFormat { .. } => {
             return file_failure(file, &error);
         }
+        BackupError::Skipped(_) => {
+            let next = "everything else is imported; to replace those too, repeat the import with --overwrite";
+            return Failure::failed(error, next);
+        }
+        BackupError::Unsupported { .. } => return ring_failure(error),
         BackupError::Client(error) => error.to_string(),
         error => format!("{}: {error}", input_name(file)),
     };

@@ -15,13 +15,21 @@ use crate::{
     policy::{self, Policy, Scope},
 };
 
+/// What a node's own services change about the policy.
+pub(super) struct Services {
+    /// The ring's clients and nodes may call these.
+    pub data: Vec<String>,
+    /// Its clients may not call these, whatever the policy says.
+    pub closed_to_clients: Vec<String>,
+}
+
 pub(super) async fn serve(
     gate: Arc<Shared>,
-    data_services: Arc<[String]>,
+    services: Arc<Services>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    match admit(&gate, &data_services, &mut request).await {
+    match admit(&gate, &services, &mut request).await {
         Err(status) => status.into_http(),
         Ok(None) => next.run(request).await,
         // The stream stays counted until its response body is dropped.
@@ -36,7 +44,7 @@ pub(super) async fn serve(
 
 async fn admit(
     gate: &Arc<Shared>,
-    data_services: &[String],
+    services: &Services,
     request: &mut Request,
 ) -> Result<Option<OwnedSemaphorePermit>, Status> {
     let caller = authenticate(gate, request)?;
@@ -44,7 +52,7 @@ async fn admit(
     let Some(identity) = caller.identity() else {
         return Ok(None);
     };
-    let policy = authorize(gate, data_services, &caller, identity, request.uri().path())?;
+    let policy = authorize(gate, services, &caller, identity, request.uri().path())?;
     let quota = gate.quotas.of(Some(identity));
     if let Some(upload) = request.extensions().get::<Upload>() {
         upload.charge_to(caller.clone(), quota.clone());
@@ -153,7 +161,7 @@ fn forwarded(sender: &Caller, header: &HeaderValue) -> Result<Option<Identity>, 
 /// Applies the parts of the policy that do not depend on the request message.
 fn authorize(
     gate: &Shared,
-    data_services: &[String],
+    services: &Services,
     caller: &Caller,
     identity: &Identity,
     path: &str,
@@ -167,12 +175,22 @@ fn authorize(
     };
     let policy = policy::lookup(path)
         .or_else(|| {
-            data_services
+            services
+                .data
                 .iter()
                 .any(|name| name == service)
                 .then_some(policy::DATA)
         })
         .ok_or_else(|| deny("this version has no access rule for it"))?;
+    let is_closed = services
+        .closed_to_clients
+        .iter()
+        .any(|name| name == service);
+    if is_closed && identity.role() == Role::Client {
+        return Err(deny(
+            "a client may call only this node's own services. Exports need role backup, and imports need role operator",
+        ));
+    }
     if !policy.allows(identity.role()) {
         return Err(deny(&format!("it needs role {}", Role::list(policy.roles))));
     }

@@ -115,13 +115,28 @@ impl Gate {
     /// full names such as `greeter.Greeter`.
     #[must_use]
     pub fn routes_with(&self, routes: Routes, data_services: &[&str]) -> Routes {
+        self.routes_closing(routes, data_services, &[])
+    }
+
+    /// As [`Self::routes_with`], and keeps clients from calling the services in `closed`.
+    #[must_use]
+    pub fn routes_closing(
+        &self,
+        routes: Routes,
+        data_services: &[&str],
+        closed: &[&str],
+    ) -> Routes {
         let router = routes.into_axum_router();
         let Some(gate) = self.0.clone() else {
             let layer =
                 map_request(|request| std::future::ready(accept::expose_addresses(request)));
             return router.layer(layer).into();
         };
-        let services: Arc<[String]> = data_services.iter().map(|&name| name.to_owned()).collect();
+        let owned = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect();
+        let services = Arc::new(authorize::Services {
+            data: owned(data_services),
+            closed_to_clients: owned(closed),
+        });
         let layer = from_fn(move |request, next| {
             authorize::serve(
                 gate.clone(),

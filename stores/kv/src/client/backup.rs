@@ -11,10 +11,11 @@ mod file;
 mod parts;
 mod tags;
 
-use std::{io, num::NonZeroUsize, pin::pin, time::Duration};
+use std::{collections::BTreeMap, io, num::NonZeroUsize, pin::pin, sync::Arc, time::Duration};
 
 use annulus_client::Deadline;
-use annulus_ring::{ClusterId, Epoch, NodeId, RingName, Slot};
+use annulus_ring::{ClusterId, Epoch, Lookup, NodeId, Position, RingName, Slot};
+use bytes::Bytes;
 use futures::{TryStreamExt, stream};
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -24,9 +25,12 @@ use self::{
 };
 use crate::{
     BatchItem, Error, KvClient, WriteOptions,
-    client::{Piece, Scan},
+    client::{
+        Piece, Reads, Scan,
+        batch::{Progress, Via},
+    },
     pb,
-    refused::Cause,
+    refused::{CHANGED, Cause, Refused},
     tags::PARTLY_IMPORTED,
 };
 
@@ -90,8 +94,8 @@ pub enum BackupError {
         /// The node's reason.
         cause: Cause,
     },
-    /// A node's version has no `Export` service.
-    #[error("{node} runs a version that cannot list its keys")]
+    /// A node's version lacks a part of the `Export` service.
+    #[error("{node} runs a version that cannot list its keys for this")]
     Unsupported {
         /// The node.
         node: NodeId,
@@ -99,6 +103,11 @@ pub enum BackupError {
     /// The slots that were read and those that are left no longer add up to the ring.
     #[error("the ring's hash, slot count or generation changed while its keys were read")]
     Renumbered,
+    /// An import has written everything else, but has skipped this many keys and tags.
+    #[error(
+        "{0} key(s) or tag(s) were written or deleted during the import, and were not imported"
+    )]
+    Skipped(u64),
     /// The client got no snapshot, or a write of an import failed.
     #[error(transparent)]
     Client(Box<Error>),
@@ -178,7 +187,7 @@ pub async fn export(
     mut progress: impl FnMut(Totals),
 ) -> Result<Summary, BackupError> {
     let started_at_ms = now_ms();
-    let mut scan = Scan::start(client, options, true).await?;
+    let mut scan = Scan::start(client, options, Reads::Everything).await?;
     let snapshot = scan.ring.snapshot();
     let summary = Summary {
         cluster_id: snapshot.cluster_id,
@@ -223,27 +232,75 @@ pub async fn verify(
     Ok(reader.summary)
 }
 
+/// A ring that was found to have no keys, with each slot's position at that time.
+#[derive(Debug)]
+pub struct EmptyRing {
+    ring: Arc<Lookup>,
+    positions: BTreeMap<Slot, Position>,
+}
+
+impl EmptyRing {
+    /// Reads the client's ring. Stops with `None` at the first key that it finds.
+    ///
+    /// # Errors
+    /// As [`export`].
+    pub async fn find(client: &KvClient, options: Options) -> Result<Option<Self>, BackupError> {
+        let mut scan = Scan::start(client, options, Reads::Presence).await?;
+        loop {
+            match scan.next().await {
+                Ok(None) => break,
+                Ok(Some(Piece::Ended(_))) => {}
+                Ok(Some(Piece::Parts(parts)))
+                    if parts.iter().all(|part| part.entries.is_empty()) => {}
+                Ok(Some(_)) => return Ok(None),
+                Err(BackupError::Rejected {
+                    cause: Cause::Invalid { name, .. },
+                    ..
+                }) if name == PARTLY_IMPORTED => return Ok(None),
+                Err(error) => return Err(error),
+            }
+        }
+        let positions = std::mem::take(&mut *scan.positions.lock());
+        let ring = scan.ring;
+        Ok(Some(Self { ring, positions }))
+    }
+
+    /// The position at which the slot of `key` was empty.
+    pub(crate) fn position_of(&self, key: &[u8]) -> pb::Version {
+        let position = self.positions.get(&self.ring.slot(key));
+        position.copied().unwrap_or_default().into()
+    }
+
+    /// Fails if a node has told no position. Its version would also ignore the condition on a tag.
+    fn check_complete(&self) -> Result<(), BackupError> {
+        let mut slots = self.ring.snapshot().layout.slots.slots();
+        let Some(slot) = slots.find(|slot| !self.positions.contains_key(slot)) else {
+            return Ok(());
+        };
+        let owner = self.ring.read_list(slot).first();
+        Err(match owner.and_then(|owner| self.ring.member(*owner)) {
+            Some(owner) => BackupError::Unsupported {
+                node: owner.node_id.clone(),
+            },
+            None => BackupError::NoOwner { slot },
+        })
+    }
+}
+
 /// Whether the client's ring has no keys. Stops at the first key that it finds.
 ///
 /// # Errors
 /// As [`export`].
 pub async fn is_empty(client: &KvClient, options: Options) -> Result<bool, BackupError> {
-    let mut scan = Scan::start(client, options, true).await?;
-    loop {
-        match scan.next().await {
-            Ok(None) => return Ok(true),
-            Ok(Some(Piece::Ended(_))) => {}
-            Ok(Some(Piece::Parts(parts))) if parts.iter().all(|part| part.entries.is_empty()) => {}
-            Ok(Some(_)) => return Ok(false),
-            Err(BackupError::Rejected {
-                cause: Cause::Invalid { name, .. },
-                ..
-            }) if name == PARTLY_IMPORTED => {
-                return Ok(false);
-            }
-            Err(error) => return Err(error),
-        }
-    }
+    Ok(EmptyRing::find(client, options).await?.is_some())
+}
+
+/// Checks that the client's ring can import tags.
+///
+/// # Errors
+/// The ring or the cluster allows no transactions, or the node did not answer.
+pub async fn check_takes_tags(client: &KvClient) -> Result<(), Error> {
+    tags::check_supported(client).await
 }
 
 /// Something that an export holds.
@@ -266,14 +323,14 @@ pub async fn clear_tag(client: &KvClient, tag: &[u8], options: Options) -> Resul
         is_first: true,
         is_last: true,
     };
-    TagImporter::new(client, options)
+    TagImporter::new(client, options, None)
         .write(vec![part])
         .await
         .map(drop)
 }
 
 /// Writes the keys of an export to the client's ring. They replace existing values, and other keys stay;
-/// see [`is_empty`]. Each of its tags replaces the ring's as a whole, and refuses transactions meanwhile. Calls `progress` with the amount acknowledged so far.
+/// see [`import_into_empty`]. Each of its tags replaces the ring's as a whole, and refuses transactions meanwhile. Calls `progress` with the amount acknowledged so far.
 ///
 /// Each block is checked before it is written. To write nothing from a damaged file, call [`verify`] first.
 ///
@@ -297,6 +354,61 @@ pub async fn import_selected(
     input: impl AsyncRead + Unpin,
     options: Options,
     wanted: impl FnMut(Item<'_>) -> bool,
+    progress: impl FnMut(Totals),
+) -> Result<Summary, BackupError> {
+    write_all(client, input, options, None, wanted, |_| {}, progress).await
+}
+
+/// As [`import`], but leaves alone every key and tag that was written or deleted since the ring was `empty`. Calls
+/// `skipped` with each of them.
+///
+/// # Errors
+/// [`BackupError::Skipped`] after everything else is imported, or as for [`import`].
+pub async fn import_into_empty(
+    client: &KvClient,
+    input: impl AsyncRead + Unpin,
+    options: Options,
+    empty: &EmptyRing,
+    mut skipped: impl FnMut(Item<'_>),
+    progress: impl FnMut(Totals),
+) -> Result<Summary, BackupError> {
+    empty.check_complete()?;
+    let mut count = 0;
+    let counted = |item: Item<'_>| {
+        count += 1;
+        skipped(item);
+    };
+    let summary = write_all(
+        client,
+        input,
+        options,
+        Some(empty),
+        |_| true,
+        counted,
+        progress,
+    )
+    .await?;
+    match count {
+        0 => Ok(summary),
+        count => Err(BackupError::Skipped(count)),
+    }
+}
+
+/// What the import of one block has done.
+#[derive(Default)]
+struct Imported {
+    totals: Totals,
+    skipped_keys: Vec<Bytes>,
+    skipped_tags: Vec<Bytes>,
+}
+
+async fn write_all(
+    client: &KvClient,
+    input: impl AsyncRead + Unpin,
+    options: Options,
+    empty: Option<&EmptyRing>,
+    wanted: impl FnMut(Item<'_>) -> bool,
+    mut skipped: impl FnMut(Item<'_>),
     mut progress: impl FnMut(Totals),
 ) -> Result<Summary, BackupError> {
     let mut reader = Reader::open(input).await?;
@@ -306,7 +418,7 @@ pub async fn import_selected(
         let state = (
             &mut reader,
             &mut unreadable,
-            TagImporter::new(client, options),
+            TagImporter::new(client, options, empty),
             wanted,
         );
         let blocks = stream::try_unfold(
@@ -316,51 +428,74 @@ pub async fn import_selected(
                     *unreadable = Some(error);
                     None
                 });
-                let block = match block {
+                let mut imported = Imported::default();
+                let items = match block {
                     None => return Ok::<_, BackupError>(None),
                     Some(Block::Keys(mut items)) => {
                         items.retain(|item| wanted(Item::Key(&item.key)));
-                        (items, Totals::default())
+                        items
                     }
                     // A tag can continue in the next block, so these are written one after another.
                     Some(Block::Tags(mut parts)) => {
                         parts.retain(|part| wanted(Item::Tag(&part.tag)));
-                        (Vec::new(), tags.write(parts).await?)
+                        (imported.totals, imported.skipped_tags) = tags.write(parts).await?;
+                        Vec::new()
                     }
                 };
-                Ok(Some((block, (reader, unreadable, tags, wanted))))
+                Ok(Some((
+                    (items, imported),
+                    (reader, unreadable, tags, wanted),
+                )))
             },
         );
-        let writes = blocks
-            .map_ok(|(items, written)| write_block(client, items, written, options.stall_timeout));
+        let writes = blocks.map_ok(|(items, imported)| {
+            write_block(client, items, empty, imported, options.stall_timeout)
+        });
         let mut writes = pin!(writes.try_buffer_unordered(options.concurrency.get()));
         let mut written = Totals::default();
         while let Some(block) = writes.try_next().await? {
-            written.add(block);
+            let keys = block.skipped_keys.iter().map(|key| Item::Key(key));
+            keys.chain(block.skipped_tags.iter().map(|tag| Item::Tag(tag)))
+                .for_each(&mut skipped);
+            written.add(block.totals);
             progress(written);
         }
     }
     unreadable.map_or(Ok(reader.summary), Err)
 }
 
-/// Returns `written` with the items added.
+/// Returns `imported` with the items added.
 async fn write_block(
     client: &KvClient,
     mut items: Vec<BatchItem>,
-    mut written: Totals,
+    empty: Option<&EmptyRing>,
+    mut imported: Imported,
     stall_timeout: Duration,
-) -> Result<Totals, BackupError> {
+) -> Result<Imported, BackupError> {
     let options = WriteOptions {
         deadline: None,
         idempotent: true,
     };
     let mut give_up = Deadline::from(stall_timeout);
     loop {
-        let results = client.batch(&items, options).await;
-        let (before, mut last_error) = (written, None);
+        let (via, progress) = (Via::Import(empty), Progress::default());
+        let results = client
+            .batch_while(&items, via, options, None, &progress, &|_| {})
+            .await;
+        let (before, mut last_error) = (items.len(), None);
         for (item, result) in std::mem::take(&mut items).into_iter().zip(results) {
             match result {
-                Ok(_) => written.count(&item.key, item.value.as_deref().unwrap_or_default()),
+                Ok(_) => imported
+                    .totals
+                    .count(&item.key, item.value.as_deref().unwrap_or_default()),
+                Err(Error::RefusedWrite {
+                    refused:
+                        Refused {
+                            cause: Cause::Invalid { name, .. },
+                            ..
+                        },
+                    ..
+                }) if name == CHANGED => imported.skipped_keys.push(item.key),
                 Err(error) if error.is_retryable() || error.is_unknown() => {
                     last_error = Some(error);
                     items.push(item);
@@ -369,9 +504,9 @@ async fn write_block(
             }
         }
         let Some(error) = last_error else {
-            return Ok(written);
+            return Ok(imported);
         };
-        if written != before {
+        if items.len() < before {
             give_up = Deadline::from(stall_timeout);
         } else if give_up.left().is_zero() {
             return Err(BackupError::Client(Box::new(error)));

@@ -16,8 +16,9 @@ use super::{
     BatchItem, Error, KvClient, WriteOptions, Written, classify_status, stamp_and_timeout,
 };
 use crate::{
-    limits::{self, MAX_BATCH_BYTES, MAX_BATCH_ITEMS},
-    pb,
+    backup::EmptyRing,
+    limits::{self, MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_MESSAGE_BYTES},
+    pb::{self, export_client::ExportClient},
     refused::{Cause, Refused, refused_at_gate},
 };
 
@@ -25,6 +26,14 @@ use crate::{
 const MAX_CONCURRENT_REQUESTS: usize = 12;
 /// The initial and maximum backoff before rejected writes are retried.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
+
+/// The call that carries the writes.
+#[derive(Clone, Copy)]
+pub(crate) enum Via<'a> {
+    Batch,
+    /// An import's, which replaces no key that has changed since the ring was empty, if it was.
+    Import(Option<&'a EmptyRing>),
+}
 
 /// The writes for one request to one owner, as indexes into the caller's list.
 struct OwnerBatch {
@@ -66,8 +75,15 @@ impl KvClient {
         items: &[BatchItem],
         options: WriteOptions,
     ) -> Vec<Result<Written, Error>> {
-        self.batch_while(items, options, None, &Progress::default(), &|_| {})
-            .await
+        self.batch_while(
+            items,
+            Via::Batch,
+            options,
+            None,
+            &Progress::default(),
+            &|_| {},
+        )
+        .await
     }
 
     /// As [`Self::batch`], but also gives up when no write was acknowledged for `idle_timeout`. Calls
@@ -75,6 +91,7 @@ impl KvClient {
     pub(crate) async fn batch_while(
         &self,
         items: &[BatchItem],
+        via: Via<'_>,
         options: WriteOptions,
         idle_timeout: Option<Duration>,
         progress: &Progress,
@@ -116,7 +133,7 @@ impl KvClient {
             let mut rounds = stream::iter(groups)
                 .map(|mut group| async move {
                     group.target.deadline = next_deadline();
-                    let outcomes = self.send_group(items, &group).await;
+                    let outcomes = self.send_group(items, via, &group).await;
                     (group, outcomes)
                 })
                 .buffer_unordered(MAX_CONCURRENT_REQUESTS);
@@ -253,7 +270,12 @@ impl KvClient {
         Ok(groups)
     }
 
-    async fn send_group(&self, items: &[BatchItem], group: &OwnerBatch) -> Vec<Outcome> {
+    async fn send_group(
+        &self,
+        items: &[BatchItem],
+        via: Via<'_>,
+        group: &OwnerBatch,
+    ) -> Vec<Outcome> {
         let count = group.indexes.len();
         if let Some(cause) = self.not_a_kv_node(&group.target) {
             let refused = cause.at(group.target.stamp.epoch);
@@ -270,11 +292,34 @@ impl KvClient {
             items: items.collect(),
             timeout_ms,
         };
-        let mut stub = match self.stub(&group.target) {
-            Ok(stub) => stub,
+        let channel = match self.channel(&group.target) {
+            Ok(channel) => channel,
             Err(error) => return all(count, || not_reached(group, error.to_string())),
         };
-        let response = match timeout_at(group.target.deadline, stub.batch(request)).await {
+        let call = async {
+            let Via::Import(empty) = via else {
+                return crate::wire::stub(channel).batch(request).await;
+            };
+            let positions = request
+                .items
+                .iter()
+                .filter_map(|item| Some(empty?.position_of(&item.key)));
+            let request = pb::ImportKeysRequest {
+                empty_at: positions.collect(),
+                batch: Some(request),
+            };
+            let mut stub = ExportClient::new(channel).max_encoding_message_size(MAX_MESSAGE_BYTES);
+            stub.import_keys(request).await
+        };
+        let response = match timeout_at(group.target.deadline, call).await {
+            Ok(Err(status))
+                if status.code() == tonic::Code::Unimplemented && matches!(via, Via::Import(_)) =>
+            {
+                let cause = Cause::invalid("NodeTooOld", "the node cannot import keys; upgrade it");
+                return all(count, || {
+                    rejected(group, cause.clone().at(group.target.stamp.epoch))
+                });
+            }
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => {
                 if let Some(denied @ Cause::Invalid { .. }) = refused_at_gate(&status) {

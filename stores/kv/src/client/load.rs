@@ -468,8 +468,14 @@ impl Load {
             let callback = |count| {
                 written.fetch_add(count, Relaxed);
             };
-            let results =
-                client.batch_while(&items, options, Some(idle_timeout), progress, &callback);
+            let results = client.batch_while(
+                &items,
+                super::batch::Via::Batch,
+                options,
+                Some(idle_timeout),
+                progress,
+                &callback,
+            );
             let results = results.await;
             let (mut unknown, mut first) = (0, None);
             for ((history, write), result) in chunk.iter_mut().zip(writes).zip(results) {
@@ -680,7 +686,7 @@ async fn read_ring(
         stall_timeout,
         ..Options::default()
     };
-    let mut scan = Scan::start(client, options, false).await?;
+    let mut scan = Scan::start(client, options, super::Reads::PlainKeys).await?;
     let mut stored = HashMap::new();
     while let Some(piece) = scan.next().await? {
         let Piece::Entries(entries) = piece else {

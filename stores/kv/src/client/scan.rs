@@ -12,7 +12,7 @@ use std::{
 };
 
 use annulus_client::{Deadline, Stamp, Target, explain};
-use annulus_ring::{Epoch, Lookup, Member, NodeId, Slot};
+use annulus_ring::{Epoch, Lookup, Member, NodeId, Position, Slot};
 use annulus_util::Backoff;
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -51,12 +51,23 @@ pub(crate) enum Piece {
     Ended(usize),
 }
 
+/// What a scan reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reads {
+    PlainKeys,
+    Everything,
+    /// An empty entry for each key, also of tags.
+    Presence,
+}
+
 /// A running read of all slots. Dropping it stops its tasks.
 pub(crate) struct Scan {
     /// The ring when the scan began.
     pub ring: Arc<Lookup>,
     /// The number of slots whose last page has not been returned.
     pub slots_left: usize,
+    /// With [`Reads::Presence`], each slot's acknowledged position before its first page.
+    pub positions: Arc<Mutex<BTreeMap<Slot, Position>>>,
     pages: mpsc::Receiver<Pages>,
     // Workers are tasks, so that their requests do not time out while the consumer is busy.
     _workers: JoinSet<()>,
@@ -66,7 +77,7 @@ impl Scan {
     pub async fn start(
         client: &KvClient,
         options: Options,
-        reads_tags: bool,
+        reads: Reads,
     ) -> Result<Self, BackupError> {
         let ready = client.ring().ready(client.deadline).await;
         ready.map_err(|error| BackupError::Client(Box::new(error.into())))?;
@@ -84,7 +95,8 @@ impl Scan {
             client: client.clone(),
             first: ring.clone(),
             stall_timeout: options.stall_timeout,
-            reads_tags,
+            reads,
+            positions: Arc::default(),
             groups: Mutex::new(interleave(&by_owner, size)),
             pages: sender,
         });
@@ -97,6 +109,7 @@ impl Scan {
         Ok(Self {
             ring,
             slots_left,
+            positions: shared.positions.clone(),
             pages,
             _workers: workers,
         })
@@ -184,8 +197,8 @@ struct Shared {
     /// The ring when the scan began, which gives slot numbers their meaning.
     first: Arc<Lookup>,
     stall_timeout: Duration,
-    /// Whether to read tags too, or only plain keys.
-    reads_tags: bool,
+    reads: Reads,
+    positions: Arc<Mutex<BTreeMap<Slot, Position>>>,
     groups: Mutex<VecDeque<Vec<Slot>>>,
     pages: mpsc::Sender<Pages>,
 }
@@ -242,8 +255,12 @@ impl Shared {
                 tried += usize::from(!matches!(attempt, Attempt::Skipped));
                 match attempt {
                     Attempt::Page(page) => {
+                        if let (Reads::Presence, Some(position)) = (self.reads, page.position) {
+                            let mut positions = self.positions.lock();
+                            positions.entry(cursor.slot).or_insert(position.into());
+                        }
                         (cursor.after, cursor.stalled) = (page.next, Duration::ZERO);
-                        cursor.has_tags |= page.has_tags && self.reads_tags;
+                        cursor.has_tags |= page.has_tags && self.reads != Reads::PlainKeys;
                         entries.extend(page.entries);
                         if cursor.after.is_none() {
                             ended.push(cursor);
@@ -345,6 +362,7 @@ impl Shared {
             slots,
             timeout_ms,
             reads_tags: true,
+            omits_data: self.reads == Reads::Presence,
         });
         let response = match timeout_at(target.deadline + RESPONSE_GRACE, call).await {
             Ok(Ok(response)) => response.into_inner(),

@@ -230,6 +230,9 @@ pub struct ReadPagesRequest {
     /// The caller acts on `Page.has_tags`. Otherwise a page with tags is rejected, because the export would lack them.
     #[prost(bool, tag = "5")]
     pub reads_tags: bool,
+    /// Leaves every entry's key and value empty. An operator may read only in this way.
+    #[prost(bool, tag = "6")]
+    pub omits_data: bool,
 }
 /// The settings that determine a key's slot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -288,6 +291,9 @@ pub struct Page {
     /// The slot may have tags, which `ReadTags` returns.
     #[prost(bool, tag = "3")]
     pub has_tags: bool,
+    /// Every write of the slot up to this position was acknowledged before the page was read.
+    #[prost(message, optional, tag = "4")]
+    pub position: ::core::option::Option<Version>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Entry {
@@ -313,6 +319,9 @@ pub struct ReadTagsRequest {
     /// That tag was not read to its end, so begin with it, even if it is empty by now.
     #[prost(bool, tag = "5")]
     pub repeats_after: bool,
+    /// As in ReadPagesRequest.
+    #[prost(bool, tag = "6")]
+    pub omits_data: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadTagsResponse {
@@ -338,6 +347,15 @@ pub struct TagPart {
     pub is_last: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportKeysRequest {
+    #[prost(message, optional, tag = "1")]
+    pub batch: ::core::option::Option<BatchRequest>,
+    /// For each item, the `position` at which its slot was empty. The item is then written only if its key has no other
+    /// value, and was not deleted later. Empty: every item replaces its key's value.
+    #[prost(message, repeated, tag = "2")]
+    pub empty_at: ::prost::alloc::vec::Vec<Version>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ImportTagRequest {
     #[prost(message, optional, tag = "1")]
     pub stamp: ::core::option::Option<Stamp>,
@@ -351,6 +369,12 @@ pub struct ImportTagRequest {
     pub import_id: u64,
     #[prost(uint32, tag = "5")]
     pub timeout_ms: u32,
+    /// As in ImportKeysRequest, for the whole tag.
+    #[prost(message, optional, tag = "6")]
+    pub empty_at: ::core::option::Option<Version>,
+    /// Only checks that the ring takes tags.
+    #[prost(bool, tag = "7")]
+    pub dry_run: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportTagResponse {
@@ -1170,7 +1194,7 @@ pub mod export_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Reads whole slots for a backup, and restores tags. Callers need the same access as for `Kv`.
+    /// Reads whole slots for a backup, and restores them. With TLS, a `backup` certificate may read, and an operator may import.
     #[derive(Debug, Clone)]
     pub struct ExportClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1302,6 +1326,28 @@ pub mod export_client {
                 .insert(GrpcMethod::new("annulus.kv.v1.Export", "ReadTags"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// As `Kv.Batch`. A key that has changed since the import began is rejected as `Invalid` with the name "Changed".
+        pub async fn import_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ImportKeysRequest>,
+        ) -> std::result::Result<tonic::Response<super::BatchResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.kv.v1.Export/ImportKeys",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("annulus.kv.v1.Export", "ImportKeys"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Replaces a range of a tag's keys. The tag refuses transactions from an import's first request until its last.
         pub async fn import_tag(
             &mut self,
@@ -1363,6 +1409,11 @@ pub mod export_server {
             &self,
             request: tonic::Request<super::ReadTagsRequest>,
         ) -> std::result::Result<tonic::Response<Self::ReadTagsStream>, tonic::Status>;
+        /// As `Kv.Batch`. A key that has changed since the import began is rejected as `Invalid` with the name "Changed".
+        async fn import_keys(
+            &self,
+            request: tonic::Request<super::ImportKeysRequest>,
+        ) -> std::result::Result<tonic::Response<super::BatchResponse>, tonic::Status>;
         /// Replaces a range of a tag's keys. The tag refuses transactions from an import's first request until its last.
         async fn import_tag(
             &self,
@@ -1372,7 +1423,7 @@ pub mod export_server {
             tonic::Status,
         >;
     }
-    /// Reads whole slots for a backup, and restores tags. Callers need the same access as for `Kv`.
+    /// Reads whole slots for a backup, and restores them. With TLS, a `backup` certificate may read, and an operator may import.
     #[derive(Debug)]
     pub struct ExportServer<T> {
         inner: Arc<T>,
@@ -1534,6 +1585,49 @@ pub mod export_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/annulus.kv.v1.Export/ImportKeys" => {
+                    #[allow(non_camel_case_types)]
+                    struct ImportKeysSvc<T: Export>(pub Arc<T>);
+                    impl<T: Export> tonic::server::UnaryService<super::ImportKeysRequest>
+                    for ImportKeysSvc<T> {
+                        type Response = super::BatchResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ImportKeysRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Export>::import_keys(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ImportKeysSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

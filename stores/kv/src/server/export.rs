@@ -1,4 +1,4 @@
-//! The `Export` gRPC service, which reads the slots that this node owns page by page, and restores tags.
+//! The `Export` gRPC service, which reads the slots that this node owns page by page, and restores keys and tags.
 
 use std::sync::Arc;
 
@@ -7,9 +7,10 @@ use annulus_agent::{
     simulated,
     store::{Page, RangeStore},
 };
-use annulus_ring::Slot;
+use annulus_ring::{Position, Slot};
+use annulus_security::{Caller, Role};
 use bytes::Bytes;
-use futures::{future::join_all, stream::BoxStream};
+use futures::{TryStreamExt as _, future::join_all, stream::BoxStream};
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 
@@ -19,7 +20,7 @@ use crate::{
     refused::{Cause, RENUMBERED, Refused},
     server::{
         node::Node,
-        service::{RequestMeta, result_label},
+        service::{KvService, RequestMeta, result_label},
     },
     tags::records::is_reserved,
     wire,
@@ -61,7 +62,7 @@ impl ExportService {
         Ok(view.place(slot))
     }
 
-    /// A linearizable read of one page. `None` if other slots have used up `room`, the bytes that are
+    /// A linearizable read of one page, with the slot's acknowledged position before it. `None` if other slots have used up `room`, the bytes that are
     /// left in the response.
     async fn read(
         &self,
@@ -69,11 +70,13 @@ impl ExportService {
         place: Place,
         after: Option<Bytes>,
         room: &Mutex<usize>,
-    ) -> Result<Option<Page>, Refused> {
+    ) -> Result<Option<(Page, Position)>, Refused> {
         let (node, stamp) = (&self.0, wire::stamp(&meta.stamp));
         // An export says nothing about which slots are busy, so it does not count as load.
         let admitted = node.guard.admit_internal(place, stamp, Intent::ReadExact);
         let (admission, lane) = node.begin_read(admitted.await?, meta.deadline).await?;
+        let closed = || Cause::Stale { nodes: Vec::new() }.at(node.epoch());
+        let position = lane.acknowledged(admission.reign).ok_or_else(closed)?;
         let page = {
             let mut room = room.lock().await;
             if *room == 0 {
@@ -101,7 +104,7 @@ impl ExportService {
             .view()
             .judge_place(place)
             .map_err(Refusal::from)?;
-        Ok(Some(page))
+        Ok(Some((page, position)))
     }
 
     async fn read_store(
@@ -123,19 +126,38 @@ fn has_tags(page: &Page) -> bool {
     page.records.iter().any(|record| is_reserved(&record.key))
 }
 
-fn page_result(read: Result<Option<Page>, Refused>) -> pb::PageResult {
+/// An operator may find out whether a ring is empty, which an import needs, but may not read its data.
+fn check_reader<T>(request: &Request<T>, omits_data: bool) -> Result<(), Status> {
+    let caller = Caller::of(request);
+    let role = caller.identity().map(|identity| identity.role());
+    match role {
+        Some(Role::Operator | Role::Admin) if !omits_data => {
+            Err(caller.deny(&format!("{caller} may not export: it needs role backup")))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn page_result(
+    read: Result<Option<(Page, Position)>, Refused>,
+    omits_data: bool,
+) -> pb::PageResult {
     let result = match read {
-        Ok(Some(mut page)) => {
+        Ok(Some((mut page, position))) => {
             let has_tags = has_tags(&page);
             page.records.retain(|record| !is_reserved(&record.key));
             let entries = page.records.into_iter().filter_map(|record| {
                 let key = record.key;
-                record.value.map(|value| pb::Entry { key, value })
+                record.value.map(|value| match omits_data {
+                    true => pb::Entry::default(),
+                    false => pb::Entry { key, value },
+                })
             });
             page_result::Result::Page(pb::Page {
                 entries: entries.collect(),
                 next: page.next,
                 has_tags,
+                position: Some(position.into()),
             })
         }
         Ok(None) => page_result::Result::Skipped(pb::Skipped {}),
@@ -154,6 +176,8 @@ impl Export for ExportService {
         &self,
         request: Request<pb::ReadTagsRequest>,
     ) -> Result<Response<Self::ReadTagsStream>, Status> {
+        let omits_data = request.get_ref().omits_data;
+        check_reader(&request, omits_data)?;
         let request = request.into_inner();
         let after = Some(request.after).filter(|tag| !tag.is_empty());
         let place = RequestMeta::new(&self.0, request.stamp, 0).and_then(|meta| {
@@ -162,7 +186,30 @@ impl Export for ExportService {
             self.place(&meta.stamp, request.numbering.as_ref(), Slot(request.slot))
         });
         let responses = self.0.export_tags(place, after, request.repeats_after);
-        Ok(Response::new(Box::pin(responses)))
+        Ok(Response::new(Box::pin(responses.map_ok(
+            move |mut response| {
+                for part in response.parts.iter_mut().filter(|_| omits_data) {
+                    part.entries.fill(pb::Entry::default());
+                }
+                response
+            },
+        ))))
+    }
+
+    async fn import_keys(
+        &self,
+        request: Request<pb::ImportKeysRequest>,
+    ) -> Result<Response<pb::BatchResponse>, Status> {
+        let pb::ImportKeysRequest { batch, empty_at } = request.into_inner();
+        let batch = batch.unwrap_or_default();
+        let (found, expected) = (empty_at.len(), batch.items.len());
+        if found != 0 && found != expected {
+            return Err(Status::invalid_argument(format!(
+                "empty_at has {found} positions, expected none or {expected}"
+            )));
+        }
+        let service = KvService(self.0.clone());
+        Ok(Response::new(service.write_batch(batch, &empty_at).await))
     }
 
     async fn import_tag(
@@ -191,6 +238,7 @@ impl Export for ExportService {
         &self,
         request: Request<pb::ReadPagesRequest>,
     ) -> Result<Response<pb::ReadPagesResponse>, Status> {
+        check_reader(&request, request.get_ref().omits_data)?;
         let request = request.into_inner();
         let count = request.slots.len();
         if count > MAX_EXPORT_SLOTS {
@@ -207,7 +255,7 @@ impl Export for ExportService {
                 let meta = meta.as_ref().map_err(Refused::clone)?;
                 let place = self.place(&meta.stamp, numbering, Slot(cursor.slot))?;
                 let page = self.read(meta, place, cursor.after, room).await?;
-                if !request.reads_tags && page.as_ref().is_some_and(has_tags) {
+                if !request.reads_tags && page.as_ref().is_some_and(|(page, _)| has_tags(page)) {
                     let message = "the ring has tags, which this client would leave out of its export; upgrade it";
                     return Err(Cause::invalid("HasTags", message).at(self.0.epoch()));
                 }
@@ -219,7 +267,7 @@ impl Export for ExportService {
             if !matches!(read, Ok(None)) {
                 self.0.metrics.count("export", result_label(&read));
             }
-            results.push(page_result(read));
+            results.push(page_result(read, request.omits_data));
         }
         Ok(Response::new(pb::ReadPagesResponse {
             epoch: self.0.epoch().0,

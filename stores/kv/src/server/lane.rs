@@ -2,11 +2,12 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
-    sync::Arc,
+    sync::{Arc, Weak},
 };
 
 use annulus_agent::store::StoreError;
 use annulus_ring::{Epoch, Position, Slot};
+use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::Notify;
 
@@ -16,10 +17,33 @@ use crate::server::{sequencer::Sequencer, write::Write};
 pub(crate) struct Lane {
     pub slot: Slot,
     sequencer: Mutex<Sequencer<Arc<Write>>>,
+    /// Locked only under `sequencer`.
+    watches: Mutex<Vec<Weak<Watch>>>,
     commit_ended: Notify,
     /// Held while the slot is being prepared for writes in an ownership term, so that only one task
     /// does it.
     pub opening: tokio::sync::Mutex<()>,
+}
+
+/// Some keys of a slot, each with whether a write of it was pending when the watch began, or has begun since.
+pub(crate) struct Watch(Mutex<HashMap<Bytes, bool>>);
+
+impl Watch {
+    fn note<'a>(&self, writes: impl IntoIterator<Item = &'a Arc<Write>>) {
+        let mut keys = self.0.lock();
+        for write in writes {
+            if let Some(is_written) = keys.get_mut(&write.record.key) {
+                *is_written = true;
+            }
+        }
+    }
+
+    /// Whether the key of one of `writes` was written meanwhile.
+    pub fn conflicts_with(&self, writes: &[Arc<Write>]) -> bool {
+        let keys = self.0.lock();
+        let is_written = |write: &Arc<Write>| keys.get(&write.record.key) == Some(&true);
+        writes.iter().any(is_written)
+    }
 }
 
 /// Why no positions were assigned.
@@ -27,6 +51,8 @@ pub(crate) enum NotAssigned {
     /// The slot does not accept writes in the write's ownership term: the term has changed, or an
     /// earlier write failed.
     OtherTerm,
+    /// A watched key was written meanwhile.
+    Conflict,
     /// The store rejected the records.
     Store(StoreError),
 }
@@ -42,6 +68,7 @@ impl Lane {
         Self {
             slot,
             sequencer: Mutex::default(),
+            watches: Mutex::default(),
             commit_ended: Notify::new(),
             opening: tokio::sync::Mutex::default(),
         }
@@ -74,6 +101,15 @@ impl Lane {
         sequencer.open(watermark, acknowledged, by_position(in_doubt))
     }
 
+    /// Starts to watch `keys`, unless the slot is closed in `term`.
+    pub fn watch(&self, term: Epoch, keys: impl Iterator<Item = Bytes>) -> Option<Arc<Watch>> {
+        let watch = Arc::new(Watch(Mutex::new(keys.map(|key| (key, false)).collect())));
+        let sequencer = self.sequencer.lock();
+        watch.note(sequencer.pending().values());
+        self.watches.lock().push(Arc::downgrade(&watch));
+        sequencer.is_open(term).then_some(watch)
+    }
+
     /// Gives each of `count` writes the next position, and passes them to `submit` along with the
     /// acknowledged position. The writes are pending when this returns. Call [`Self::end_commit`] when
     /// the store has finished.
@@ -84,7 +120,7 @@ impl Lane {
         term: Epoch,
         make: impl Fn(usize, Position) -> Arc<Write>,
         count: usize,
-        submit: impl FnOnce(&[Arc<Write>], Option<Position>) -> Result<(), StoreError>,
+        submit: impl FnOnce(&[Arc<Write>], Option<Position>) -> Result<(), NotAssigned>,
     ) -> Result<Vec<Arc<Write>>, NotAssigned> {
         let mut sequencer = self.sequencer.lock();
         let positions = sequencer
@@ -94,7 +130,13 @@ impl Lane {
             .zip(positions)
             .map(|(index, position)| make(index, position))
             .collect();
-        submit(&writes, sequencer.acknowledged()).map_err(NotAssigned::Store)?;
+        submit(&writes, sequencer.acknowledged())?;
+        self.watches.lock().retain(|watch| {
+            watch
+                .upgrade()
+                .inspect(|watch| watch.note(&writes))
+                .is_some()
+        });
         sequencer.submitted(by_position(&writes));
         Ok(writes)
     }

@@ -408,6 +408,7 @@ pub(crate) fn routes(node: &Arc<Node>) -> RoutesBuilder {
         ))
         .add_service(Addressed::new(
             ExportServer::new(ExportService(node.clone()))
+                .max_decoding_message_size(MAX_MESSAGE_BYTES)
                 .max_encoding_message_size(MAX_MESSAGE_BYTES),
             node.guard.clone(),
         ))

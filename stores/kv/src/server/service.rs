@@ -262,16 +262,90 @@ impl KvService {
         Some(response)
     }
 
+    /// Executes a batch. With `empty_at`, which has a position for each item, it replaces no key that has changed since.
+    pub(crate) async fn write_batch(
+        &self,
+        request: pb::BatchRequest,
+        empty_at: &[pb::Version],
+    ) -> pb::BatchResponse {
+        let pb::BatchRequest {
+            stamp,
+            items,
+            timeout_ms,
+        } = request;
+        let epoch = self.0.epoch();
+        let meta = RequestMeta::new(&self.0, stamp, timeout_ms).and_then(|meta| {
+            let sizes = items.iter().map(|item| (&item.key, item.value.as_ref()));
+            limits::check_batch(sizes).map_err(|error| Cause::from(error).at(epoch))?;
+            Ok(meta)
+        });
+        let mut results = vec![None; items.len()];
+        let admitted = async {
+            let meta = meta?;
+            let permit = self.0.admit_batch(&items, meta.deadline).await?;
+            Ok::<_, Refused>((meta, permit))
+        }
+        .await;
+        match admitted {
+            Err(refused) => results.fill(Some(Err(refused))),
+            Ok((meta, _permit)) => {
+                let mut by_slot: BTreeMap<Place, Vec<(usize, Item)>> = BTreeMap::new();
+                for (ordinal, item) in items.into_iter().enumerate() {
+                    let checked = limits::check_write(&item.key, item.value.as_deref())
+                        .map_err(|error| Cause::from(error).at(epoch));
+                    match checked.and_then(|()| self.place(&item.key)) {
+                        Ok(place) => {
+                            by_slot
+                                .entry(place)
+                                .or_default()
+                                .push((ordinal, (item.key, item.value)));
+                        }
+                        Err(refused) => results[ordinal] = Some(Err(refused)),
+                    }
+                }
+                let meta = &meta;
+                let written = join_all(
+                    by_slot
+                        .into_iter()
+                        .map(|(place, items)| self.write_slot(meta, place, items, empty_at)),
+                );
+                for (ordinal, result) in written.await.into_iter().flatten() {
+                    results[ordinal] = Some(result);
+                }
+            }
+        }
+        let results = results.into_iter().map(|result| {
+            let result = result.expect("every item was refused or written");
+            self.0.metrics.count("batch", result_label(&result));
+            write_result(result)
+        });
+        let results = results.collect();
+        pb::BatchResponse {
+            epoch: self.0.epoch().0,
+            results,
+        }
+    }
+
     /// Executes the writes of a batch that belong to one slot.
     async fn write_slot(
         &self,
         meta: &RequestMeta,
         place: Place,
         items: Vec<(usize, Item)>,
+        empty_at: &[pb::Version],
     ) -> Vec<(usize, Result<Position, Refused>)> {
         let (ordinals, items): (Vec<_>, Vec<_>) = items.into_iter().unzip();
         let stamp = wire::stamp(&meta.stamp);
-        match self.0.write(place, stamp, items, meta.deadline).await {
+        let written = if empty_at.is_empty() {
+            self.0.write(place, stamp, items, meta.deadline).await
+        } else {
+            let positions = ordinals.iter().map(|ordinal| empty_at[*ordinal].into());
+            let items = items.into_iter().zip(positions).collect();
+            self.0
+                .write_unless_changed(place, stamp, items, meta.deadline)
+                .await
+        };
+        match written {
             Ok(results) => ordinals.into_iter().zip(results).collect(),
             Err(refused) => ordinals
                 .into_iter()
@@ -438,61 +512,8 @@ impl Kv for KvService {
         &self,
         request: Request<pb::BatchRequest>,
     ) -> Result<Response<pb::BatchResponse>, Status> {
-        let pb::BatchRequest {
-            stamp,
-            items,
-            timeout_ms,
-        } = request.into_inner();
-        let epoch = self.0.epoch();
-        let meta = RequestMeta::new(&self.0, stamp, timeout_ms).and_then(|meta| {
-            let sizes = items.iter().map(|item| (&item.key, item.value.as_ref()));
-            limits::check_batch(sizes).map_err(|error| Cause::from(error).at(epoch))?;
-            Ok(meta)
-        });
-        let mut results = vec![None; items.len()];
-        let admitted = async {
-            let meta = meta?;
-            let permit = self.0.admit_batch(&items, meta.deadline).await?;
-            Ok::<_, Refused>((meta, permit))
-        }
-        .await;
-        match admitted {
-            Err(refused) => results.fill(Some(Err(refused))),
-            Ok((meta, _permit)) => {
-                let mut by_slot: BTreeMap<Place, Vec<(usize, Item)>> = BTreeMap::new();
-                for (ordinal, item) in items.into_iter().enumerate() {
-                    let checked = limits::check_write(&item.key, item.value.as_deref())
-                        .map_err(|error| Cause::from(error).at(epoch));
-                    match checked.and_then(|()| self.place(&item.key)) {
-                        Ok(place) => {
-                            by_slot
-                                .entry(place)
-                                .or_default()
-                                .push((ordinal, (item.key, item.value)));
-                        }
-                        Err(refused) => results[ordinal] = Some(Err(refused)),
-                    }
-                }
-                let meta = &meta;
-                let written = join_all(
-                    by_slot
-                        .into_iter()
-                        .map(|(place, items)| self.write_slot(meta, place, items)),
-                );
-                for (ordinal, result) in written.await.into_iter().flatten() {
-                    results[ordinal] = Some(result);
-                }
-            }
-        }
-        let results = results.into_iter().map(|result| {
-            let result = result.expect("every item was refused or written");
-            self.0.metrics.count("batch", result_label(&result));
-            write_result(result)
-        });
-        let results = results.collect();
-        Ok(Response::new(pb::BatchResponse {
-            epoch: self.0.epoch().0,
-            results,
-        }))
+        Ok(Response::new(
+            self.write_batch(request.into_inner(), &[]).await,
+        ))
     }
 }

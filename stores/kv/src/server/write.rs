@@ -26,7 +26,7 @@ use crate::{
     refused::{Cause, Refused},
     server::{
         full_peers::{FullPeers, Kind},
-        lane::{Lane, NotAssigned},
+        lane::{Lane, NotAssigned, Watch},
         node::Node,
     },
 };
@@ -145,6 +145,14 @@ impl Write {
 /// A key and its new value; `None` deletes.
 pub(crate) type Item = (Bytes, Option<Bytes>);
 
+/// What keeps a write from starting.
+#[derive(Clone, Copy)]
+pub(crate) enum Unless<'a> {
+    Never,
+    /// Another write of one of its keys, according to this watch.
+    Written(&'a Watch),
+}
+
 impl Node {
     /// Writes records to one slot in order, and returns one result for each.
     ///
@@ -181,6 +189,27 @@ impl Node {
         until_stored: impl Send + 'static,
     ) -> Result<Vec<Arc<Write>>, Refused> {
         let admission = Arc::new(admission);
+        self.start_writes_unless(
+            admission,
+            items,
+            kind,
+            deadline,
+            until_stored,
+            Unless::Never,
+        )
+        .await
+    }
+
+    /// As [`Self::start_writes`], with a condition.
+    pub(crate) async fn start_writes_unless(
+        self: &Arc<Self>,
+        admission: Arc<Admission>,
+        items: Vec<Item>,
+        kind: Kind,
+        deadline: Instant,
+        until_stored: impl Send + 'static,
+        unless: Unless<'_>,
+    ) -> Result<Vec<Arc<Write>>, Refused> {
         let refuse = |cause: Cause| cause.at(self.epoch());
         let pending = self.pending.load(Ordering::Relaxed);
         if pending + items.len() > MAX_PENDING {
@@ -206,9 +235,19 @@ impl Node {
             ))));
         }
         let writes = self
-            .assign(&lane, &admission, items, kind, (claim, until_stored))
+            .assign(
+                &lane,
+                &admission,
+                items,
+                kind,
+                (claim, until_stored),
+                unless,
+            )
             .map_err(|error| match error {
                 NotAssigned::OtherTerm => Cause::Stale { nodes: Vec::new() }.at(admission.epoch),
+                NotAssigned::Conflict => refuse(Cause::Unavailable(
+                    "one of the keys is being written; retry shortly".into(),
+                )),
                 NotAssigned::Store(error) => refuse(error.into()),
             })?;
         // If the view changed since the epoch check, the task that follows views may have missed these
@@ -238,6 +277,7 @@ impl Node {
         items: Vec<Item>,
         kind: Kind,
         until_stored: impl Send + 'static,
+        unless: Unless<'_>,
     ) -> Result<Vec<Arc<Write>>, NotAssigned> {
         let make = |index: usize, version: Position| {
             let (key, value) = items[index].clone();
@@ -251,6 +291,9 @@ impl Node {
         };
         let own = admission.own;
         let submit = |writes: &[Arc<Write>], acknowledged: Option<Position>| {
+            if matches!(unless, Unless::Written(watch) if watch.conflicts_with(writes)) {
+                return Err(NotAssigned::Conflict);
+            }
             let records = writes.iter().map(|write| write.record.clone()).collect();
             let (node, submitted, queued_in) = (self.clone(), writes.to_vec(), lane.clone());
             // A write that fails while it is queued is still stored, so it stays in flight until then.
@@ -270,7 +313,8 @@ impl Node {
                 queued_in.end_commit();
             };
             self.store
-                .submit(lane.slot, records, acknowledged, Box::new(done))?;
+                .submit(lane.slot, records, acknowledged, Box::new(done))
+                .map_err(NotAssigned::Store)?;
             self.pending.fetch_add(writes.len(), Ordering::Relaxed);
             Ok(())
         };

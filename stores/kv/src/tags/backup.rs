@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, num::NonZeroU64, sync::Arc, time::Duration};
 
 use annulus_agent::{guard::Place, simulated};
+use annulus_ring::Position;
 use bytes::Bytes;
 use futures::{Stream, stream};
 use tokio::{sync::mpsc, time::timeout};
@@ -16,7 +17,7 @@ use crate::{
     engine::successor,
     limits::{self, MAX_PART_KEYS, PART_BYTES},
     pb,
-    refused::{Cause, Refused},
+    refused::{CHANGED, Cause, Refused},
     server::{full_peers::Kind, node::Node, service::RequestMeta},
 };
 
@@ -142,6 +143,10 @@ impl Node {
         request: pb::ImportTagRequest,
     ) -> Result<Option<Bytes>, Refused> {
         let (part, from) = (request.part.unwrap_or_default(), request.from);
+        if request.dry_run {
+            return self.place_of_tag(&part.tag).map(|_| None);
+        }
+        let empty_at = request.empty_at.map(Position::from);
         let checked = limits::check_part(&part, &from)
             .map_err(Cause::from)
             .and_then(|()| {
@@ -157,7 +162,12 @@ impl Node {
             },
         );
         let is_last = part.is_last;
-        let work = move |txn: &mut Txn| import_part(txn, id, part, &from);
+        let work = move |txn: &mut Txn| {
+            if let Some(empty_at) = empty_at.filter(|_| part.is_first) {
+                check_unchanged(txn, id, &part, empty_at)?;
+            }
+            import_part(txn, id, part, &from)
+        };
         let next = self
             .write_tag((self.place_of_tag(&tag)?, &tag), caller, work)
             .await?;
@@ -167,6 +177,44 @@ impl Node {
             false => self.notices.note_partial(&tag, true),
         }
         Ok(next)
+    }
+}
+
+/// Fails if anything but this import has written the tag since its slot was `empty_at`. Later parts need no check,
+/// because the tag refuses transactions until the last one.
+fn check_unchanged(
+    txn: &Txn,
+    id: NonZeroU64,
+    first: &pb::TagPart,
+    empty_at: Position,
+) -> Result<(), Status> {
+    if txn.head.import == Some(id) {
+        return Ok(());
+    }
+    let (mut keys, mut are_own) = (0, true);
+    txn.visit(b"", b"", |key, value| {
+        let own = first.entries.get(keys);
+        are_own = own.is_some_and(|own| own.key == key && own.value == value);
+        keys += 1;
+        are_own
+    })?;
+    let is_unchanged = if keys > 0 {
+        // An earlier attempt may have written the whole tag.
+        are_own && first.is_last && keys == first.entries.len()
+    } else {
+        // A head that was spilled or emptied has left a tombstone.
+        let stored = txn
+            .records
+            .head(&txn.tag)
+            .map_err(|error| txn.fail(error))?;
+        txn.head_version.max(stored.map(|head| head.version)) <= Some(empty_at)
+    };
+    match is_unchanged && txn.head.import.is_none() {
+        true => Ok(()),
+        false => Err(txn.fail(Cause::invalid(
+            CHANGED,
+            "the tag was written after the import began",
+        ))),
     }
 }
 

@@ -360,6 +360,7 @@ impl Node {
                 tag,
                 records,
                 head: Head::clone(&seen.0),
+                head_version: seen.1,
                 kind: None,
                 changed_bytes: 0,
                 failure: OnceLock::new(),

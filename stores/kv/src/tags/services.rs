@@ -44,7 +44,13 @@ pub struct Services {
 
 impl Services {
     /// `client` watches the node's ring, and `served` has the node's own services.
-    pub(crate) fn new(node: &Arc<Node>, client: Client, served: annulus_agent::Services) -> Self {
+    pub(crate) fn new(
+        node: &Arc<Node>,
+        client: Client,
+        mut served: annulus_agent::Services,
+    ) -> Self {
+        served.closed_to_clients =
+            vec![pb::kv_server::SERVICE_NAME, pb::export_server::SERVICE_NAME];
         let (changed, changes) = watch::channel(());
         let (guard, mut views) = (node.guard.clone(), node.guard.changes());
         node.spawn(async move {
@@ -99,6 +105,12 @@ impl Services {
         }));
         self.served.allowed.push(S::NAME);
         self.served.reflected.push(S::NAME);
+    }
+
+    /// With TLS, lets the ring's clients also use the `Kv` and `Export` services. They can then read and write every
+    /// tag, past your handlers.
+    pub fn allow_direct_access(&mut self) {
+        self.served.closed_to_clients.clear();
     }
 
     /// Lets gRPC reflection describe your services, and not only list them. `descriptors` is an encoded

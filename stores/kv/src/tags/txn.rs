@@ -23,6 +23,8 @@ pub struct Txn {
     pub(super) records: Records,
     /// The tag's head, with this transaction's changes.
     pub(super) head: Head,
+    /// The position of the head that it began with, which the snapshot may not show yet.
+    pub(super) head_version: Option<annulus_ring::Position>,
     /// `None` until it changes something.
     pub(super) kind: Option<Kind>,
     pub(super) changed_bytes: usize,

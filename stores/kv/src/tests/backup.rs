@@ -225,3 +225,56 @@ async fn an_import_of_a_truncated_export_writes_all_its_intact_blocks() {
     imported.unwrap_err();
     assert_eq!(copy.get(b"a").await.unwrap().value.unwrap(), "intact");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_into_an_empty_ring_skips_the_keys_that_change_meanwhile() {
+    let cluster = Cluster::start(3, 3).await;
+    let (client, options) = (cluster.client().await, Options::default());
+    let write = async |key: &'static str, value: Option<&'static str>| {
+        let item = BatchItem {
+            key: key.into(),
+            value: value.map(Bytes::from),
+        };
+        for result in client.batch(&[item], WriteOptions::default()).await {
+            result.unwrap();
+        }
+    };
+    let keys = ["deleted", "equal", "untouched", "written"];
+    for key in keys {
+        write(key, Some("old")).await;
+    }
+    let mut file = Vec::new();
+    backup::export(&client, &mut file, options, |_| {})
+        .await
+        .unwrap();
+    for key in keys {
+        write(key, None).await;
+    }
+    let empty = backup::EmptyRing::find(&client, options)
+        .await
+        .unwrap()
+        .unwrap();
+    write("deleted", None).await;
+    write("equal", Some("old")).await;
+    write("written", Some("new")).await;
+
+    let mut skipped = Vec::new();
+    let note = |item: backup::Item<'_>| skipped.push(format!("{item:?}"));
+    let imported =
+        backup::import_into_empty(&client, &file[..], options, &empty, note, |_| {}).await;
+    assert!(
+        matches!(imported, Err(BackupError::Skipped(2))),
+        "{imported:?}"
+    );
+    skipped.sort();
+    let expected =
+        ["deleted", "written"].map(|key| format!("{:?}", backup::Item::Key(key.as_bytes())));
+    assert_eq!(skipped, expected);
+    for (key, value) in keys
+        .into_iter()
+        .zip([None, Some("old"), Some("old"), Some("new")])
+    {
+        let found = client.get(key.as_bytes()).await.unwrap();
+        assert_eq!(found.value, value.map(Bytes::from), "{key}");
+    }
+}

@@ -67,6 +67,7 @@ impl Shared {
             stamp: stamp_and_timeout(target).0,
             numbering: Some(wire::numbering(&self.first.snapshot().layout)),
             slot: target.slot.0,
+            omits_data: self.reads == super::Reads::Presence,
             after: progress
                 .open
                 .as_ref()

@@ -71,6 +71,33 @@ async fn an_import_replaces_whole_tags_with_the_exported_rows_and_heads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_import_into_an_empty_ring_skips_a_tag_that_is_written_meanwhile() {
+    let rig = Rig::start().await;
+    let (client, options) = (rig.cluster.client().await, Options::default());
+    rig.write(0, put("a=exported")).await;
+    let file = export(&client).await.unwrap();
+    for (is_written, expected) in [(false, "a=exported"), (true, "b=new")] {
+        backup::clear_tag(&client, &rig.tag, options).await.unwrap();
+        rig.until_spilled(&[0, 1, 2]).await;
+        let empty = backup::EmptyRing::find(&client, options)
+            .await
+            .unwrap()
+            .unwrap();
+        if is_written {
+            rig.write(0, put("b=new")).await;
+        }
+        let imported =
+            backup::import_into_empty(&client, &file[..], options, &empty, |_| {}, |_| {}).await;
+        assert_eq!(
+            matches!(imported, Err(BackupError::Skipped(1))),
+            is_written,
+            "{imported:?}"
+        );
+        assert_eq!(rig.contents(0).await, expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn a_partly_imported_tag_refuses_transactions_until_the_import_is_repeated() {
     let mut rig = Rig::start().await;
