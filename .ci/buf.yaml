@@ -1,3 +1,5 @@
 version: v1
 breaking:
-  use: [FILE]
+  # A field may become optional, which changes neither its encoding nor its JSON.
+  use: [FILE, FIELD_WIRE_JSON_COMPATIBLE_CARDINALITY]
+  except: [FIELD_SAME_CARDINALITY]

@@ -38,7 +38,7 @@ pub(crate) fn dropped_key(node: &NodeId, cause: Option<Cause>) -> String {
     }
 }
 
-/// The command that requests `change` with `--accept`. `None` for a removal, whose flag only accepts fewer zones.
+/// The command that requests `change` and lets it drop keys. `None` for a removal, which always may.
 pub(crate) fn accept_command(change: &Change) -> Option<String> {
     let words = match change {
         Change::Join { node, .. } => format!("node join RING {node}"),
@@ -71,7 +71,7 @@ pub(crate) fn accept_command(change: &Change) -> Option<String> {
         Change::Layout { to } => format!("ring convert RING --layout {to}"),
         Change::Remove { .. } => return None,
     };
-    Some(format!("annulus {words} --accept"))
+    Some(format!("annulus {words} --accept=dropped-keys"))
 }
 
 /// The commands that request a join and a forced removal. The first does not wait, because the join may need the

@@ -20,6 +20,7 @@ pub mod convert;
 pub mod delta;
 #[cfg(feature = "grpc")]
 pub mod grpc;
+pub mod risk;
 pub mod snapshot;
 pub mod snapshot_store;
 

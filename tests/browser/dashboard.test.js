@@ -178,7 +178,8 @@ test('the dashboard', async (t) => {
     await open('Overview');
     // The throttle of n7 makes the copy last until the pause.
     await cluster.run('ring convert users --seed 7 --detach');
-    await cluster.run('ring pause users --reason test');
+    await cluster.run('ring pause users --reason test`s');
+    await shows(card('Health'), 'paused: test`s');
     await shows(card('Changes'), /seed 7.*Copied/);
     await shows(card('Changes').locator('[aria-current]'), 'Copying');
     await cluster.run('ring convert users --abort');
@@ -265,7 +266,9 @@ test('the dashboard', async (t) => {
     await page.getByLabel('Selected ring').selectOption('shards');
     await shows(card('Moves').getByRole('row', { name: /last in activate/ }), MARKUP);
     await shows(stat('Slots switched'), '0 / 128');
-    await shows(stat('Nodes up'), '2 / 2');
+    // db1 answers, but no mover has activated it.
+    await shows(row('db1'), 'unknown');
+    await shows(stat('Nodes up'), '1 / 2');
     await page.getByLabel('Selected ring').selectOption('users');
     await cluster.run('ring delete shards --yes --force');
   });

@@ -24,6 +24,10 @@ const RELEASED: [FeatureLevel; 4] = [
 /// Each variant that 0.4.0 lacks, as `Enum::Variant`, with the JSON of a [`Command`] that uses it.
 const LATER_COMMANDS: &[(&str, &str)] = &[
     (
+        "RingCommand::SetLoss",
+        r#"{"Ring":{"ring":"r","command":{"SetLoss":{"node":"n1","birth":"2","report":null}}}}"#,
+    ),
+    (
         "ExternalCommand::RenewEpoch",
         r#"{"Ring":{"ring":"r","command":{"External":{"RenewEpoch":{"needed":2}}}}}"#,
     ),

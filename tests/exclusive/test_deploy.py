@@ -92,7 +92,18 @@ class DeployTest(unittest.TestCase):
     def test_short_release_keeps_every_increment(self) -> None:
         self.start(["go", "python", "node", "rust"], is_small=True)
         self.replace("n1", "n2")
+        self.ring.run(f"ring pause {RING} --reason incident")
         self.replace("n3", "n4")
+        self.ring.run(f"ring resume {RING}")
+        self.verify()
+
+    @pytest.mark.long
+    def test_every_instance_is_replaced_on_a_paused_ring(self) -> None:
+        self.start(["go", "python", "node"], is_small=True)
+        self.ring.run(f"ring pause {RING} --reason incident")
+        for name in self.counters:
+            self.replace(name)
+        self.ring.run(f"ring resume {RING}")
         self.verify()
 
     @pytest.mark.long

@@ -63,7 +63,7 @@ impl Mover {
             let accepted = admin.set_weight(v1::SetWeightRequest {
                 ring: self.ring.to_string(),
                 node: self.ring.to_string(),
-                weight: self.weight,
+                weight: Some(self.weight),
                 ..v1::SetWeightRequest::default()
             });
             let change = accepted.await.expect("the weight is accepted").change_id;

@@ -10,7 +10,7 @@ from deployment import NODES, Deployment
 from harness.processes import HOST, TIMEOUT, wait_until
 from tls_cluster import RING, Cluster, poll
 
-# Longer than it takes to mark a node down and remove it, with the Redis guide's settings.
+# Longer than it takes to mark a node down and remove it, with the Redis guide's settings for rf 2.
 REBOOT_SECONDS = 17
 
 

@@ -14,7 +14,10 @@ mod tests;
 use std::{path::PathBuf, time::Duration};
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
-use annulus_proto::v1;
+use annulus_proto::{
+    risk::{Consent, Risk},
+    v1,
+};
 use annulus_ring::{NodeId, RingName};
 use clap::Args;
 use tokio::time::Instant;
@@ -38,6 +41,7 @@ use crate::{
     exit::{Failure, Result},
     input::{
         Global,
+        accept::{Accept, spend},
         balance::{Measure, Mode},
         values::trimmed,
     },
@@ -80,12 +84,9 @@ pub struct ApplyArgs {
     /// Allow these members to lose their slots, if the file omits them or gives them weight 0
     #[arg(long, value_name = "NODE,..", value_delimiter = ',', value_parser = trimmed::<NodeId>)]
     pub allow_drain: Vec<NodeId>,
-    /// Allow a lower rf, unsafe quorums, too few initial nodes or zones, a node that holds every slot, or a
-    /// join that deletes existing keys.
-    /// On a cache ring, also go on if keys are dropped or evicted, as on a full server, and turn on
-    /// automatic removal with one replica
-    #[arg(long)]
-    pub accept: bool,
+    /// The accepted risks.
+    #[command(flatten)]
+    pub accept: Accept,
     /// Create a missing ring even if another ring has a similar name or a node of the same name
     #[arg(long)]
     pub create: bool,
@@ -121,6 +122,8 @@ async fn reconcile(
             .await?;
     check_cluster(file, &hex::encode(&cluster.cluster_id))?;
     let (mut lines, mut notes) = (Vec::new(), Vec::new());
+    let consent = &mut args.accept.consent();
+    let accept = consent.is_given();
 
     if let Some(rings) = rings_unless_found(admin, name).await? {
         check_not_lost(name, &cluster.unknown_rings)?;
@@ -130,11 +133,11 @@ async fn reconcile(
             }
             notes.push(format!("ring {name} did not exist{doubt}"));
         }
-        let (request, difference) = creation(file, args.accept)?;
+        let (request, difference) = creation(file, accept)?;
         if args.dry_run {
             return Ok(preview(args, file, difference, None));
         }
-        check_confirmed(args, &difference)?;
+        check_confirmed(args, consent, &difference)?;
         match admin.create_ring(request).await {
             // Another run was faster.
             Err(AdminError::Refused { name, .. }) if name == "RingExists" => {}
@@ -151,7 +154,7 @@ async fn reconcile(
 
     let mut ring = Projection::read(admin, name).await?;
     if args.dry_run {
-        let difference = compare(file, &ring, args.accept)?;
+        let difference = compare(file, &ring, accept)?;
         return Ok(preview(args, file, difference, Some(&ring)));
     }
     if !ring.view.founded {
@@ -166,26 +169,18 @@ async fn reconcile(
             ring = Projection::read(admin, name).await?;
             ring = wait_for_nodes(global, admin, file, ring).await?;
         }
-        let mut difference = compare(file, &ring, args.accept)?;
-        check_confirmed(args, &difference)?;
+        let mut difference = compare(file, &ring, accept)?;
+        check_confirmed(args, consent, &difference)?;
         lines.extend(declare(admin, &difference).await?);
-        if let Some(loss) = difference.removal_loss.take() {
-            // The ring has no state yet. After the bootstrap, this setting would need --accept.
-            let times = Times {
-                auto_remove: difference.times.auto_remove,
-                ..Times::default()
-            };
-            set_times(admin, name, &times, args.accept).await?;
-            let is_set = |line: &&Line| line.action == Action::Set && line.name == "auto_remove";
-            lines.extend(difference.lines.iter().filter(is_set).cloned());
-            notes.push(loss);
-            ring = Projection::read(admin, name).await?;
-        }
         if !difference.bootstrap.is_empty() {
-            let request = bootstrap_request(name, &difference.bootstrap, args.accept);
+            let request = bootstrap_request(name, &difference.bootstrap, consent);
             match admin.found_ring(request).await {
                 Err(AdminError::Refused { name, .. }) if name == "AlreadyFounded" => {}
-                founded => notes.extend(hints::notes(&founded?, name)),
+                founded => {
+                    let founded = founded?;
+                    spend(consent, &founded.accepted_risks);
+                    notes.extend(hints::notes(&founded, name));
+                }
             }
             difference
                 .lines
@@ -199,8 +194,8 @@ async fn reconcile(
         ring = Projection::read(admin, name).await?;
     }
     while ring.view.founded {
-        let mut difference = compare(file, &ring, args.accept)?;
-        check_confirmed(args, &difference)?;
+        let mut difference = compare(file, &ring, accept)?;
+        check_confirmed(args, consent, &difference)?;
         let Some(join) = revert::abortable_join(&ring, &difference)? else {
             lines.extend(declare(admin, &difference).await?);
             break;
@@ -212,7 +207,7 @@ async fn reconcile(
     }
 
     // The warm-up goes before the plan, so that the file's own moves use it.
-    let mut early = compare(file, &ring, args.accept)?;
+    let mut early = compare(file, &ring, accept)?;
     if let Some(setting) = early.warm_up {
         set_warm_up(global, admin, name, setting, args.detach).await?;
         let keys = ["warm_up", "hit_ratio"];
@@ -224,14 +219,20 @@ async fn reconcile(
 
     // The plan goes before the times, because only a server can tell whether it is valid.
     let mut difference = Difference::default();
-    let Submitted { ring, accepted } =
-        submit(global, admin, name, args.detach, args.accept, |ring| {
-            difference = compare(file, ring, args.accept)?;
-            check_confirmed(args, &difference)?;
+    let Submitted { ring, accepted } = submit(
+        global,
+        admin,
+        name,
+        args.detach,
+        consent,
+        |ring, consent| {
+            difference = compare(file, ring, accept)?;
+            check_confirmed(args, consent, &difference)?;
             Ok(difference.changes.clone())
-        })
-        .await?;
-    set_times(admin, name, &difference.times, args.accept).await?;
+        },
+    )
+    .await?;
+    set_times(admin, name, &difference.times, accept).await?;
     set_self_service(admin, name, difference.self_service).await?;
     lines.extend(difference.lines);
     notes.extend(hints::notes(&accepted, name));
@@ -342,11 +343,11 @@ fn preview(
             (true, true) => State::Changing,
             (true, false) => State::Matches,
         },
-        needs: missing_flags(args, &difference),
+        needs: missing_flags(args, &args.accept.consent(), &difference),
         differences: difference.lines,
         change_ids: open.into_iter().map(Wide).collect(),
         repartitioning,
-        notes: difference.risks,
+        notes: difference.risks.descriptions(),
     }
 }
 
@@ -434,21 +435,29 @@ fn unconfirmed<'a>(args: &ApplyArgs, difference: &'a Difference) -> Vec<&'a str>
 }
 
 /// The confirmations that the command line lacks, as arguments.
-fn missing_flags(args: &ApplyArgs, difference: &Difference) -> Vec<String> {
+fn missing_flags(args: &ApplyArgs, consent: &Consent, difference: &Difference) -> Vec<String> {
     let mut flags = Vec::new();
     let nodes = unconfirmed(args, difference);
     if !nodes.is_empty() {
         flags.extend(["--allow-drain".to_owned(), nodes.join(",")]);
     }
-    if !args.accept && !difference.risks.is_empty() {
-        flags.push("--accept".to_owned());
-    }
+    flags.extend(difference.risks.missing_flag(consent));
     flags
 }
 
-fn check_confirmed(args: &ApplyArgs, difference: &Difference) -> Result {
-    let flags = missing_flags(args, difference);
+/// Spends an unnamed `consent` on the difference's risk.
+fn check_confirmed(args: &ApplyArgs, consent: &mut Consent, difference: &Difference) -> Result {
+    // The servers refuse a single join as a whole, and name the risks that only they can find.
+    let is_left_to_servers = difference.changes.len() == 1
+        && difference.bootstrap.is_empty()
+        && difference.risks.risks() == [Risk::ForeignKeys].into()
+        && unconfirmed(args, difference).is_empty();
+    if is_left_to_servers {
+        return Ok(());
+    }
+    let flags = missing_flags(args, consent, difference);
     if flags.is_empty() {
+        consent.narrow(&difference.risks.risks());
         return Ok(());
     }
     let mut reasons = Vec::new();
@@ -457,8 +466,8 @@ fn check_confirmed(args: &ApplyArgs, difference: &Difference) -> Result {
         let nodes = nodes.join(", ");
         reasons.push(format!("the file would move all slots off {nodes}"));
     }
-    if !args.accept {
-        reasons.extend(difference.risks.iter().cloned());
+    if difference.risks.missing_flag(consent).is_some() {
+        reasons.extend(difference.risks.descriptions());
     }
     Err(Failure::refused(
         reasons.join("; "),
@@ -552,7 +561,7 @@ async fn set_self_service(admin: &AdminClient, name: &RingName, allowed: Option<
         let request = v1::SetSelfServiceRequest {
             request_id: admin.request_id(),
             ring: name.to_string(),
-            allowed,
+            allowed: Some(allowed),
         };
         admin.set_self_service(request).await?;
     }

@@ -20,6 +20,7 @@ use crate::{
     exit::{Failure, Result},
     input::{
         Global,
+        accept::Accept,
         slots::{self, Confirmed},
         values::parse_duration,
     },
@@ -154,10 +155,9 @@ pub struct JoinArgs {
     /// Fail unless the node registered with this weight
     #[arg(long)]
     pub weight: Option<u32>,
-    /// Allow the node to get a replica of every slot, or to delete keys that its store already holds.
-    /// On a cache ring, also go on if keys are dropped or evicted, as on a full server
-    #[arg(long)]
-    pub accept: bool,
+    /// The accepted risks.
+    #[command(flatten)]
+    pub accept: Accept,
     /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -179,9 +179,9 @@ pub struct DrainArgs {
     /// Spread the change over N transitions
     #[arg(long = "in", value_name = "N", value_parser = value_parser!(u32).range(2..=100))]
     pub steps: Option<u32>,
-    /// Cache rings: go on even if keys are dropped or evicted, as on a full server
-    #[arg(long)]
-    pub accept: bool,
+    /// The accepted risks.
+    #[command(flatten)]
+    pub accept: Accept,
     /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -199,10 +199,9 @@ pub struct ReplaceArgs {
     /// The replaced node is permanently lost; do not wait for it
     #[arg(long)]
     pub dead: bool,
-    /// Allow the replacement to delete keys that its store already holds.
-    /// On a cache ring, also go on if keys are dropped or evicted, as on a full server
-    #[arg(long)]
-    pub accept: bool,
+    /// The accepted risks.
+    #[command(flatten)]
+    pub accept: Accept,
     /// Confirmations for the forced removal.
     #[command(flatten)]
     pub removal: ForcedRemovalArgs,
@@ -221,10 +220,9 @@ pub struct RemoveArgs {
     /// Confirm that the node is permanently lost (use `node drain` for a live node)
     #[arg(long, required = true)]
     pub dead: bool,
-    /// Allow replicas to span fewer zones, if the node is the last of its zone. On a cache ring, also delete keys
-    /// that the ring did not write
-    #[arg(long)]
-    pub accept: bool,
+    /// The accepted risks.
+    #[command(flatten)]
+    pub accept: Accept,
     /// Confirmations for the forced removal.
     #[command(flatten)]
     pub removal: ForcedRemovalArgs,
@@ -245,9 +243,9 @@ pub struct WeightArgs {
     /// Spread the change over N transitions
     #[arg(long = "ramp", value_name = "N", value_parser = value_parser!(u32).range(2..=100))]
     pub steps: Option<u32>,
-    /// Cache rings: go on even if keys are dropped or evicted, as on a full server
-    #[arg(long)]
-    pub accept: bool,
+    /// The accepted risks.
+    #[command(flatten)]
+    pub accept: Accept,
     /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -262,10 +260,9 @@ pub struct ZoneArgs {
     pub node: NodeId,
     /// New zone; the agent's configuration may name the old or the new one
     pub zone: Zone,
-    /// Allow the node to get a replica of every slot, as the only node in a zone may.
-    /// On a cache ring, also go on if keys are dropped or evicted, as on a full server
-    #[arg(long)]
-    pub accept: bool,
+    /// The accepted risks.
+    #[command(flatten)]
+    pub accept: Accept,
     /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -381,7 +378,8 @@ async fn join(global: &Global, admin: &AdminClient, args: JoinArgs) -> Result {
         node: args.node.to_string(),
         zone: args.zone.map_or_else(String::new, |zone| zone.to_string()),
         weight: args.weight,
-        accept: args.accept,
+        accept: args.accept.consent().is_unnamed(),
+        accept_risks: args.accept.consent().names(),
         keep_keys: false,
         expected_layout_epoch: args.change.expect_layout,
     };
@@ -396,7 +394,8 @@ async fn drain(global: &Global, admin: &AdminClient, args: DrainArgs) -> Result 
         ring: args.ring.to_string(),
         node: args.node.to_string(),
         steps: args.steps,
-        accept: args.accept,
+        accept: args.accept.consent().is_unnamed(),
+        accept_risks: args.accept.consent().names(),
         on_exit: false,
         expected_layout_epoch: args.change.expect_layout,
     };
@@ -421,7 +420,8 @@ async fn replace(global: &Global, admin: &AdminClient, args: ReplaceArgs) -> Res
         by: args.by.to_string(),
         burial,
         expected_layout_epoch: args.change.expect_layout,
-        accept: args.accept,
+        accept: args.accept.consent().is_unnamed(),
+        accept_risks: args.accept.consent().names(),
     };
     let accepted = admin.replace_node(request).await?;
     let mut asked = RequestedChange::new(args.ring, format!("replace {}", args.node));
@@ -440,7 +440,8 @@ async fn remove(global: &Global, admin: &AdminClient, args: RemoveArgs) -> Resul
         node: args.node.to_string(),
         burial: Some(args.removal.resolve(admin, &args.ring, &args.node).await?),
         expected_layout_epoch: args.change.expect_layout,
-        accept: args.accept,
+        accept: args.accept.consent().is_unnamed(),
+        accept_risks: args.accept.consent().names(),
     };
     let accepted = admin.remove_node(request).await?;
     let asked = RequestedChange::new(args.ring, format!("remove {}", args.node));
@@ -452,9 +453,10 @@ async fn set_weight(global: &Global, admin: &AdminClient, args: WeightArgs) -> R
         request_id: admin.request_id(),
         ring: args.ring.to_string(),
         node: args.node.to_string(),
-        weight: args.weight,
+        weight: Some(args.weight),
         steps: args.steps,
-        accept: args.accept,
+        accept: args.accept.consent().is_unnamed(),
+        accept_risks: args.accept.consent().names(),
         expected_layout_epoch: args.change.expect_layout,
     };
     let accepted = admin.set_weight(request).await?;
@@ -469,7 +471,8 @@ async fn set_zone(global: &Global, admin: &AdminClient, args: ZoneArgs) -> Resul
         ring: args.ring.to_string(),
         node: node.to_string(),
         zone: zone.to_string(),
-        accept: args.accept,
+        accept: args.accept.consent().is_unnamed(),
+        accept_risks: args.accept.consent().names(),
         expected_layout_epoch: args.change.expect_layout,
     };
     let accepted = admin.set_zone(request).await?;

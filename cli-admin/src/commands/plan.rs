@@ -16,6 +16,7 @@ use self::{
 use crate::{
     admin::{failure::REPORT_BUG, read_mode},
     exit::{Failure, Result},
+    input::accept::Accept,
     input::{
         Global,
         slots::{self, Confirmed},
@@ -110,10 +111,9 @@ pub enum PlanCommand {
         /// Commit even if a node seems to lack the disk space; its copies pause at its reserve
         #[arg(long)]
         ignore_space: bool,
-        /// Allow new members to delete keys that their stores already hold.
-        /// On a cache ring, also go on if keys are dropped or evicted, as on a full server
-        #[arg(long)]
-        accept: bool,
+        /// The accepted risks.
+        #[command(flatten)]
+        accept: Accept,
     },
     /// Delete a saved plan
     Drop {
@@ -160,7 +160,7 @@ pub struct DiffArgs {
 /// The operator's confirmations for planned changes.
 #[derive(Clone, Debug, Default, Args)]
 pub struct ConfirmArgs {
-    /// Allow zone, drain-zone and replication changes that reduce zone spread or use unsafe quorums
+    /// Allow zone, drain-zone and replication changes that reduce zone spread, leave one replica or use unsafe quorums
     #[arg(long)]
     pub accept: bool,
     /// Accept the possible loss of acknowledged writes in these slots of the dead node (a list or
@@ -335,7 +335,7 @@ async fn commit(
     plan: u64,
     detach: bool,
     ignore_space: bool,
-    accept: bool,
+    accept: Accept,
 ) -> Result {
     // Fetch the plan first. The final note names the leaving nodes, and the plan may be deleted by then.
     let planned = fetch(admin, ring, plan, None, false, Read::Linearizable).await?;
@@ -344,7 +344,8 @@ async fn commit(
         ring: ring.to_string(),
         plan_id: plan,
         ignore_space,
-        accept,
+        accept: accept.consent().is_unnamed(),
+        accept_risks: accept.consent().names(),
     };
     let mut accepted = admin.commit_plan(request).await?;
     let changes = format!("change {}", render::commas(&accepted.change_ids));

@@ -33,6 +33,7 @@ pub use self::recover::survey_task;
 use crate::{
     admin::read_mode,
     exit::Result,
+    input::accept::Accept,
     input::{Global, values::from_one},
     output::{
         hints,
@@ -58,10 +59,9 @@ pub enum RingCommand {
         ring: RingName,
         /// Initial members [default: all nodes joined so far]
         nodes: Vec<NodeId>,
-        /// Allow fewer nodes or zones than the replication factor. On a cache ring, also allow servers that
-        /// already hold keys, which lose those outside their slots
-        #[arg(long)]
-        accept: bool,
+        /// The accepted risks.
+        #[command(flatten)]
+        accept: Accept,
         /// External rings: import this assignment, as CSV of slots and nodes or from `ring dump`; nothing moves
         #[arg(long, value_name = "FILE")]
         map: Option<PathBuf>,
@@ -228,7 +228,7 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
             accept,
             map: None,
             ..
-        } => create::bootstrap(global, &admin, ring, nodes, accept).await,
+        } => create::bootstrap(global, &admin, ring, nodes, &accept.consent()).await,
         RingCommand::Bootstrap {
             ring,
             nodes,
@@ -236,7 +236,7 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
             map: Some(path),
             used_slots,
         } => {
-            let request = create::bootstrap_request(&ring, &nodes, accept);
+            let request = create::bootstrap_request(&ring, &nodes, &accept.consent());
             import::bootstrap(global, &admin, &ring, request, &path, used_slots).await
         }
         RingCommand::List { local } => {

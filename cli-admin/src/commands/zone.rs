@@ -9,6 +9,7 @@ use crate::{
     commands::follow::{ChangeArgs, RequestedChange, follow},
     exit::Result,
     input::Global,
+    input::accept::Accept,
 };
 
 /// `annulus zone ..`.
@@ -21,10 +22,9 @@ pub enum ZoneCommand {
         ring: RingName,
         /// Zone name
         zone: Zone,
-        /// Allow replicas to span fewer zones.
-        /// On a cache ring, also go on if keys are dropped or evicted, as on a full server
-        #[arg(long)]
-        accept: bool,
+        /// The accepted risks.
+        #[command(flatten)]
+        accept: Accept,
         /// Whether to wait, and the expected layout epoch.
         #[command(flatten)]
         change: ChangeArgs,
@@ -45,7 +45,8 @@ pub async fn run(global: &Global, command: ZoneCommand) -> Result {
         request_id: admin.request_id(),
         ring: ring.to_string(),
         zone: zone.to_string(),
-        accept,
+        accept: accept.consent().is_unnamed(),
+        accept_risks: accept.consent().names(),
         expected_layout_epoch: change.expect_layout,
     };
     let accepted = admin.drain_zone(request).await?;

@@ -1,5 +1,6 @@
 //! Command-line input that several commands share.
 
+pub mod accept;
 pub mod balance;
 pub mod key;
 pub(crate) mod map;

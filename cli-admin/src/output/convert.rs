@@ -133,7 +133,7 @@ impl From<v1::RingStatus> for RingView {
             exclusive: ring.exclusive,
             external: ring.external.map(Into::into),
             warm_up: ring.warm_up.map(|warm_up| WarmUpView {
-                limit_ms: warm_up.limit_ms.into(),
+                limit_ms: warm_up.limit_ms().into(),
                 hit_ratio_permille: warm_up.hit_ratio_permille,
             }),
             serve_when_isolated: ring.serve_when_isolated,
@@ -189,6 +189,8 @@ impl From<v1::NodeStatus> for NodeView {
             is_running: false,
             is_away: health::is_away(&node),
             is_presumed_up: health::is_presumed_up(&node),
+            store_reached: node.store_reached,
+            unactivated: node.unactivated,
             grace_left_ms: node.grace_left_ms.map(Into::into),
             down: node.availability == i32::from(v1::Availability::Down),
             node: node.node_id,

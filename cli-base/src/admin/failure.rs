@@ -92,6 +92,9 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
     let value = |key: &str| metadata.get(key).map(String::as_str);
     let is = |cause| value("cause") == Some(cause);
     let (slots, node) = (value("slots"), value("node").unwrap_or("NODE"));
+    if let Some(risks) = value(annulus_proto::risk::METADATA_KEY) {
+        return format!("to proceed anyway, retry with --accept={risks}");
+    }
     let quoted = slots.unwrap_or("SLOTS");
     let review = if quoted.starts_with("sha256:") {
         format!("list the slots with `annulus node at-risk RING {node}`; ")
@@ -137,7 +140,7 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
         "NotACache" => "create the ring with --kind cache, or omit the setting",
         "TooFewNodes" => "start more nodes, or pass --accept to bootstrap with fewer replicas",
         "TooFewZones" => "start nodes in more zones, or pass --accept to bootstrap anyway",
-        "CarriesAll" | "ZoneLost" | "TooManyAway" | "RestoresDeadNode" | "RestoresEmptiedNode" => {
+        "CarriesAll" | "ZoneLost" | "WeakensReplication" | "TooManyAway" | "RestoresDeadNode" | "RestoresEmptiedNode" => {
             "to proceed anyway, retry with --accept"
         }
         "ForeignKeys" => "move those keys away, or use another store; to delete them, retry with --accept",

@@ -168,7 +168,7 @@ impl Cluster {
             .map(|number| node_name(number).parse().expect("a plain word is a name"))
             .collect();
         // The bootstrap is rejected until every node has registered.
-        let request = bootstrap_request(&ring, &initial_members, false);
+        let request = bootstrap_request(&ring, &initial_members, &Default::default());
         while let Err(error) = self.admin.found_ring(request.clone()).await {
             self.wait_to_retry(error, deadline).await?;
         }

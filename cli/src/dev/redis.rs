@@ -93,7 +93,7 @@ async fn start(
     let deadline = began + START_LIMIT;
     let words = |line: String| Vec::from_iter(line.split(' ').map(str::to_owned));
     cluster.start_servers().await?;
-    // As `ring create --redis`, but without automatic removal: nothing here would join a removed node again.
+    // As `ring create --redis`, but never with automatic removal: nothing here would join a removed node again.
     let create = v1::CreateRingRequest {
         ring: RING.to_owned(),
         kind: "cache".to_owned(),
@@ -101,9 +101,9 @@ async fn start(
         rf: 1,
         w: 1,
         r: 1,
-        hash_tags: true,
+        hash_tags: Some(true),
         warm_up: Some(v1::WarmUp {
-            limit_ms: WARM_UP_MS,
+            limit_ms: Some(WARM_UP_MS),
             hit_ratio_permille: 0,
         }),
         ..Default::default()
@@ -132,7 +132,7 @@ async fn start(
     }
     let ring: RingName = RING.parse().expect("a plain word is a name");
     // The bootstrap is rejected until every node has registered.
-    let request = bootstrap_request(&ring, &nodes, false);
+    let request = bootstrap_request(&ring, &nodes, &Default::default());
     while let Err(error) = cluster.admin.found_ring(request.clone()).await {
         cluster.wait_to_retry(error, deadline).await?;
     }

@@ -123,7 +123,7 @@ impl Source {
             Query::Check => {
                 let report = check::examine(&self.global, &self.admin, None, &self.checks).await?;
                 let mut view = json!(report);
-                view["unreachable"] = json!(report.unreachable().collect::<Vec<_>>());
+                view["members"] = json!(report.members().collect::<Vec<_>>());
                 encode(view)
             }
             Query::Ring(ring, query) => self.ring(ring, query, read, previous).await,

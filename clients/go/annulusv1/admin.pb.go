@@ -498,7 +498,7 @@ type CreateRingRequest struct {
 	// Token rings: the tokens of a node of weight 100. Absent = 256.
 	Tokens *uint32 `protobuf:"varint,35,opt,name=tokens,proto3,oneof" json:"tokens,omitempty"`
 	// Hash only the {hash tag} of keys that have one. Never changes.
-	HashTags bool `protobuf:"varint,36,opt,name=hash_tags,json=hashTags,proto3" json:"hash_tags,omitempty"`
+	HashTags *bool `protobuf:"varint,36,opt,name=hash_tags,json=hashTags,proto3,oneof" json:"hash_tags,omitempty"`
 	// A cache ring with rf 1 on which at most one sidecar's service serves a slot, and moves lose nothing. By
 	// default it has a warm-up of 10 minutes and a soak of 10 s.
 	Exclusive bool `protobuf:"varint,37,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
@@ -660,8 +660,8 @@ func (x *CreateRingRequest) GetTokens() uint32 {
 }
 
 func (x *CreateRingRequest) GetHashTags() bool {
-	if x != nil {
-		return x.HashTags
+	if x != nil && x.HashTags != nil {
+		return *x.HashTags
 	}
 	return false
 }
@@ -691,7 +691,7 @@ func (x *CreateRingRequest) GetRecover() bool {
 type WarmUp struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The time limit, in ms of ring time.
-	LimitMs uint64 `protobuf:"varint,1,opt,name=limit_ms,json=limitMs,proto3" json:"limit_ms,omitempty"`
+	LimitMs *uint64 `protobuf:"varint,1,opt,name=limit_ms,json=limitMs,proto3,oneof" json:"limit_ms,omitempty"`
 	// The hits per 1,000 lookups that end the warm-up early, 1 to 1,000. 0 = never end early.
 	HitRatioPermille uint32 `protobuf:"varint,2,opt,name=hit_ratio_permille,json=hitRatioPermille,proto3" json:"hit_ratio_permille,omitempty"`
 	unknownFields    protoimpl.UnknownFields
@@ -729,8 +729,8 @@ func (*WarmUp) Descriptor() ([]byte, []int) {
 }
 
 func (x *WarmUp) GetLimitMs() uint64 {
-	if x != nil {
-		return x.LimitMs
+	if x != nil && x.LimitMs != nil {
+		return *x.LimitMs
 	}
 	return 0
 }
@@ -818,9 +818,9 @@ type FoundRingRequest struct {
 	Ring      string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
 	// The initial members. Empty = every node whose join was requested before the bootstrap.
 	Nodes []string `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	// Accept fewer nodes than rf, or too few zones to spread the replicas. Also accept, for several initial
-	// members and for queued joins, that their stores delete keys that the ring did not write.
-	Accept bool `protobuf:"varint,4,opt,name=accept,proto3" json:"accept,omitempty"`
+	// As in JoinNodeRequest.
+	Accept      bool     `protobuf:"varint,4,opt,name=accept,proto3" json:"accept,omitempty"`
+	AcceptRisks []string `protobuf:"bytes,15,rep,name=accept_risks,json=acceptRisks,proto3" json:"accept_risks,omitempty"`
 	// External rings: import this assignment instead of computing one. Its nodes are initial members too. Without
 	// a map, nodes or requested joins, every declared node is one.
 	Map           *SlotMap `protobuf:"bytes,5,opt,name=map,proto3" json:"map,omitempty"`
@@ -886,6 +886,13 @@ func (x *FoundRingRequest) GetAccept() bool {
 	return false
 }
 
+func (x *FoundRingRequest) GetAcceptRisks() []string {
+	if x != nil {
+		return x.AcceptRisks
+	}
+	return nil
+}
+
 func (x *FoundRingRequest) GetMap() *SlotMap {
 	if x != nil {
 		return x.Map
@@ -903,12 +910,14 @@ type JoinNodeRequest struct {
 	Weight *uint32 `protobuf:"varint,5,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
 	// The request fails with StaleLayout if the ring's layout epoch differs.
 	ExpectedLayoutEpoch *uint64 `protobuf:"varint,6,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
-	// Accept that the node gets a replica of every slot, as the first node of a new zone may, and that its
-	// store deletes keys that the ring did not write.
+	// Accept the request's risk, if it has only one. If it has none, accept "dropped-keys", which a move can also
+	// find while it runs. A refusal lists several risks in its metadata, as `risks`.
 	Accept bool `protobuf:"varint,7,opt,name=accept,proto3" json:"accept,omitempty"`
-	// Cache rings: `accept` covers only the placement, so the join neither deletes the node's keys nor drops
-	// unreadable ones.
-	KeepKeys      bool `protobuf:"varint,8,opt,name=keep_keys,json=keepKeys,proto3" json:"keep_keys,omitempty"`
+	// With `accept`: accept only "every-slot".
+	KeepKeys bool `protobuf:"varint,8,opt,name=keep_keys,json=keepKeys,proto3" json:"keep_keys,omitempty"`
+	// Accept these risks, and no others: "every-slot", "fewer-zones", "fewer-replicas", "weak-quorums",
+	// "foreign-keys", "dropped-keys" or "empties-cache". Overrides `accept`.
+	AcceptRisks   []string `protobuf:"bytes,15,rep,name=accept_risks,json=acceptRisks,proto3" json:"accept_risks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -999,6 +1008,13 @@ func (x *JoinNodeRequest) GetKeepKeys() bool {
 	return false
 }
 
+func (x *JoinNodeRequest) GetAcceptRisks() []string {
+	if x != nil {
+		return x.AcceptRisks
+	}
+	return nil
+}
+
 type DrainNodeRequest struct {
 	state               protoimpl.MessageState `protogen:"open.v1"`
 	RequestId           []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -1010,9 +1026,9 @@ type DrainNodeRequest struct {
 	// The node asks for this itself, because its process is stopping. It then joins again
 	// after a restart, and on an exclusive ring its drain goes before other changes.
 	OnExit bool `protobuf:"varint,6,opt,name=on_exit,json=onExit,proto3" json:"on_exit,omitempty"`
-	// Cache rings: drop or evict the keys that cannot be copied, as to a full server. Without this, the change
-	// is refused or aborted. `accept` also has this effect in every other request for a change.
-	Accept        bool `protobuf:"varint,7,opt,name=accept,proto3" json:"accept,omitempty"`
+	// As in JoinNodeRequest.
+	Accept        bool     `protobuf:"varint,7,opt,name=accept,proto3" json:"accept,omitempty"`
+	AcceptRisks   []string `protobuf:"bytes,15,rep,name=accept_risks,json=acceptRisks,proto3" json:"accept_risks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1096,6 +1112,13 @@ func (x *DrainNodeRequest) GetAccept() bool {
 	return false
 }
 
+func (x *DrainNodeRequest) GetAcceptRisks() []string {
+	if x != nil {
+		return x.AcceptRisks
+	}
+	return nil
+}
+
 type ReplaceNodeRequest struct {
 	state               protoimpl.MessageState `protogen:"open.v1"`
 	RequestId           []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -1105,8 +1128,9 @@ type ReplaceNodeRequest struct {
 	ExpectedLayoutEpoch *uint64                `protobuf:"varint,5,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
 	// Set if the replaced node is dead and must be forcibly removed.
 	Burial *Burial `protobuf:"bytes,6,opt,name=burial,proto3,oneof" json:"burial,omitempty"`
-	// Accept that the replacement's store deletes keys that the ring did not write.
-	Accept        bool `protobuf:"varint,7,opt,name=accept,proto3" json:"accept,omitempty"`
+	// As in JoinNodeRequest.
+	Accept        bool     `protobuf:"varint,7,opt,name=accept,proto3" json:"accept,omitempty"`
+	AcceptRisks   []string `protobuf:"bytes,15,rep,name=accept_risks,json=acceptRisks,proto3" json:"accept_risks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1190,6 +1214,13 @@ func (x *ReplaceNodeRequest) GetAccept() bool {
 	return false
 }
 
+func (x *ReplaceNodeRequest) GetAcceptRisks() []string {
+	if x != nil {
+		return x.AcceptRisks
+	}
+	return nil
+}
+
 type RemoveNodeRequest struct {
 	state               protoimpl.MessageState `protogen:"open.v1"`
 	RequestId           []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -1197,9 +1228,9 @@ type RemoveNodeRequest struct {
 	Node                string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
 	Burial              *Burial                `protobuf:"bytes,4,opt,name=burial,proto3" json:"burial,omitempty"`
 	ExpectedLayoutEpoch *uint64                `protobuf:"varint,5,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
-	// Accept that replicas will span fewer zones, if the node is the last of its zone.
-	// Also accept that a cache's members delete keys which they hold but do not serve.
-	Accept        bool `protobuf:"varint,6,opt,name=accept,proto3" json:"accept,omitempty"`
+	// As in JoinNodeRequest.
+	Accept        bool     `protobuf:"varint,6,opt,name=accept,proto3" json:"accept,omitempty"`
+	AcceptRisks   []string `protobuf:"bytes,15,rep,name=accept_risks,json=acceptRisks,proto3" json:"accept_risks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1276,17 +1307,25 @@ func (x *RemoveNodeRequest) GetAccept() bool {
 	return false
 }
 
+func (x *RemoveNodeRequest) GetAcceptRisks() []string {
+	if x != nil {
+		return x.AcceptRisks
+	}
+	return nil
+}
+
 type SetWeightRequest struct {
 	state               protoimpl.MessageState `protogen:"open.v1"`
 	RequestId           []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	Ring                string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
 	Node                string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
-	Weight              uint32                 `protobuf:"varint,4,opt,name=weight,proto3" json:"weight,omitempty"`
+	Weight              *uint32                `protobuf:"varint,4,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
 	ExpectedLayoutEpoch *uint64                `protobuf:"varint,5,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
 	// As in DrainNodeRequest.
 	Steps *uint32 `protobuf:"varint,6,opt,name=steps,proto3,oneof" json:"steps,omitempty"`
-	// As in DrainNodeRequest.
-	Accept        bool `protobuf:"varint,7,opt,name=accept,proto3" json:"accept,omitempty"`
+	// As in JoinNodeRequest.
+	Accept        bool     `protobuf:"varint,7,opt,name=accept,proto3" json:"accept,omitempty"`
+	AcceptRisks   []string `protobuf:"bytes,15,rep,name=accept_risks,json=acceptRisks,proto3" json:"accept_risks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1343,8 +1382,8 @@ func (x *SetWeightRequest) GetNode() string {
 }
 
 func (x *SetWeightRequest) GetWeight() uint32 {
-	if x != nil {
-		return x.Weight
+	if x != nil && x.Weight != nil {
+		return *x.Weight
 	}
 	return 0
 }
@@ -1370,15 +1409,23 @@ func (x *SetWeightRequest) GetAccept() bool {
 	return false
 }
 
+func (x *SetWeightRequest) GetAcceptRisks() []string {
+	if x != nil {
+		return x.AcceptRisks
+	}
+	return nil
+}
+
 type SetZoneRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	RequestId []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	Ring      string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
 	Node      string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
 	Zone      string                 `protobuf:"bytes,4,opt,name=zone,proto3" json:"zone,omitempty"`
-	// Accept that the node gets a replica of every slot.
-	Accept              bool    `protobuf:"varint,5,opt,name=accept,proto3" json:"accept,omitempty"`
-	ExpectedLayoutEpoch *uint64 `protobuf:"varint,6,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
+	// As in JoinNodeRequest.
+	Accept              bool     `protobuf:"varint,5,opt,name=accept,proto3" json:"accept,omitempty"`
+	AcceptRisks         []string `protobuf:"bytes,15,rep,name=accept_risks,json=acceptRisks,proto3" json:"accept_risks,omitempty"`
+	ExpectedLayoutEpoch *uint64  `protobuf:"varint,6,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -1448,6 +1495,13 @@ func (x *SetZoneRequest) GetAccept() bool {
 	return false
 }
 
+func (x *SetZoneRequest) GetAcceptRisks() []string {
+	if x != nil {
+		return x.AcceptRisks
+	}
+	return nil
+}
+
 func (x *SetZoneRequest) GetExpectedLayoutEpoch() uint64 {
 	if x != nil && x.ExpectedLayoutEpoch != nil {
 		return *x.ExpectedLayoutEpoch
@@ -1460,9 +1514,10 @@ type DrainZoneRequest struct {
 	RequestId []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	Ring      string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
 	Zone      string                 `protobuf:"bytes,3,opt,name=zone,proto3" json:"zone,omitempty"`
-	// Accept that replica sets will span fewer zones.
-	Accept              bool    `protobuf:"varint,4,opt,name=accept,proto3" json:"accept,omitempty"`
-	ExpectedLayoutEpoch *uint64 `protobuf:"varint,5,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
+	// As in JoinNodeRequest.
+	Accept              bool     `protobuf:"varint,4,opt,name=accept,proto3" json:"accept,omitempty"`
+	AcceptRisks         []string `protobuf:"bytes,15,rep,name=accept_risks,json=acceptRisks,proto3" json:"accept_risks,omitempty"`
+	ExpectedLayoutEpoch *uint64  `protobuf:"varint,5,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -1525,6 +1580,13 @@ func (x *DrainZoneRequest) GetAccept() bool {
 	return false
 }
 
+func (x *DrainZoneRequest) GetAcceptRisks() []string {
+	if x != nil {
+		return x.AcceptRisks
+	}
+	return nil
+}
+
 func (x *DrainZoneRequest) GetExpectedLayoutEpoch() uint64 {
 	if x != nil && x.ExpectedLayoutEpoch != nil {
 		return *x.ExpectedLayoutEpoch
@@ -1539,9 +1601,10 @@ type SetReplicationRequest struct {
 	Rf        uint32                 `protobuf:"varint,3,opt,name=rf,proto3" json:"rf,omitempty"`
 	W         uint32                 `protobuf:"varint,4,opt,name=w,proto3" json:"w,omitempty"`
 	R         uint32                 `protobuf:"varint,5,opt,name=r,proto3" json:"r,omitempty"`
-	// Allow unsafe quorums (w + r <= rf or w <= rf/2), which can lose writes or miss them in reads.
-	Accept              bool    `protobuf:"varint,6,opt,name=accept,proto3" json:"accept,omitempty"`
-	ExpectedLayoutEpoch *uint64 `protobuf:"varint,7,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
+	// As in JoinNodeRequest.
+	Accept              bool     `protobuf:"varint,6,opt,name=accept,proto3" json:"accept,omitempty"`
+	AcceptRisks         []string `protobuf:"bytes,15,rep,name=accept_risks,json=acceptRisks,proto3" json:"accept_risks,omitempty"`
+	ExpectedLayoutEpoch *uint64  `protobuf:"varint,7,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -1618,6 +1681,13 @@ func (x *SetReplicationRequest) GetAccept() bool {
 	return false
 }
 
+func (x *SetReplicationRequest) GetAcceptRisks() []string {
+	if x != nil {
+		return x.AcceptRisks
+	}
+	return nil
+}
+
 func (x *SetReplicationRequest) GetExpectedLayoutEpoch() uint64 {
 	if x != nil && x.ExpectedLayoutEpoch != nil {
 		return *x.ExpectedLayoutEpoch
@@ -1642,8 +1712,9 @@ type ConvertRequest struct {
 	Seed *uint64 `protobuf:"varint,8,opt,name=seed,proto3,oneof" json:"seed,omitempty"`
 	// Double the slots or change the layout even if a node seems to lack the disk space for the moves.
 	IgnoreSpace bool `protobuf:"varint,9,opt,name=ignore_space,json=ignoreSpace,proto3" json:"ignore_space,omitempty"`
-	// As in DrainNodeRequest. A cache's new hash needs it, because that deletes every entry.
-	Accept        bool `protobuf:"varint,10,opt,name=accept,proto3" json:"accept,omitempty"`
+	// As in JoinNodeRequest.
+	Accept        bool     `protobuf:"varint,10,opt,name=accept,proto3" json:"accept,omitempty"`
+	AcceptRisks   []string `protobuf:"bytes,15,rep,name=accept_risks,json=acceptRisks,proto3" json:"accept_risks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1748,6 +1819,13 @@ func (x *ConvertRequest) GetAccept() bool {
 	return false
 }
 
+func (x *ConvertRequest) GetAcceptRisks() []string {
+	if x != nil {
+		return x.AcceptRisks
+	}
+	return nil
+}
+
 type PinRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	RequestId []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -1758,8 +1836,9 @@ type PinRequest struct {
 	// Also make the node the owner of these slots.
 	Owner               bool    `protobuf:"varint,5,opt,name=owner,proto3" json:"owner,omitempty"`
 	ExpectedLayoutEpoch *uint64 `protobuf:"varint,6,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
-	// As in DrainNodeRequest.
-	Accept        bool `protobuf:"varint,7,opt,name=accept,proto3" json:"accept,omitempty"`
+	// As in JoinNodeRequest.
+	Accept        bool     `protobuf:"varint,7,opt,name=accept,proto3" json:"accept,omitempty"`
+	AcceptRisks   []string `protobuf:"bytes,15,rep,name=accept_risks,json=acceptRisks,proto3" json:"accept_risks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1843,6 +1922,13 @@ func (x *PinRequest) GetAccept() bool {
 	return false
 }
 
+func (x *PinRequest) GetAcceptRisks() []string {
+	if x != nil {
+		return x.AcceptRisks
+	}
+	return nil
+}
+
 type UnpinRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	RequestId []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -1851,8 +1937,11 @@ type UnpinRequest struct {
 	// Empty: every slot that is pinned to the node.
 	Slots               []*SlotSpan `protobuf:"bytes,4,rep,name=slots,proto3" json:"slots,omitempty"`
 	ExpectedLayoutEpoch *uint64     `protobuf:"varint,5,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
-	// As in DrainNodeRequest.
-	Accept        bool `protobuf:"varint,6,opt,name=accept,proto3" json:"accept,omitempty"`
+	// As in JoinNodeRequest.
+	Accept      bool     `protobuf:"varint,6,opt,name=accept,proto3" json:"accept,omitempty"`
+	AcceptRisks []string `protobuf:"bytes,15,rep,name=accept_risks,json=acceptRisks,proto3" json:"accept_risks,omitempty"`
+	// States that `slots` is empty on purpose. JSON needs either this, or `"slots": []`.
+	All           bool `protobuf:"varint,7,opt,name=all,proto3" json:"all,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1925,6 +2014,20 @@ func (x *UnpinRequest) GetExpectedLayoutEpoch() uint64 {
 func (x *UnpinRequest) GetAccept() bool {
 	if x != nil {
 		return x.Accept
+	}
+	return false
+}
+
+func (x *UnpinRequest) GetAcceptRisks() []string {
+	if x != nil {
+		return x.AcceptRisks
+	}
+	return nil
+}
+
+func (x *UnpinRequest) GetAll() bool {
+	if x != nil {
+		return x.All
 	}
 	return false
 }
@@ -2621,7 +2724,7 @@ type AutoRemoveRequest struct {
 	AfterMs *uint64 `protobuf:"varint,3,opt,name=after_ms,json=afterMs,proto3,oneof" json:"after_ms,omitempty"`
 	// States that `after_ms` is absent on purpose. Required then in JSON.
 	Never bool `protobuf:"varint,4,opt,name=never,proto3" json:"never,omitempty"`
-	// Accepts that a removal loses the state of a bootstrapped cache or exclusive ring with one replica.
+	// Accepts that a removal loses the state of a cache or exclusive ring with one replica.
 	Accept        bool `protobuf:"varint,5,opt,name=accept,proto3" json:"accept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2696,7 +2799,7 @@ type SetSelfServiceRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RequestId     []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	Ring          string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
-	Allowed       bool                   `protobuf:"varint,3,opt,name=allowed,proto3" json:"allowed,omitempty"`
+	Allowed       *bool                  `protobuf:"varint,3,opt,name=allowed,proto3,oneof" json:"allowed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2746,8 +2849,8 @@ func (x *SetSelfServiceRequest) GetRing() string {
 }
 
 func (x *SetSelfServiceRequest) GetAllowed() bool {
-	if x != nil {
-		return x.Allowed
+	if x != nil && x.Allowed != nil {
+		return *x.Allowed
 	}
 	return false
 }
@@ -3020,7 +3123,9 @@ type MutationResponse struct {
 	// 0 unless a plan was stored or committed.
 	PlanId uint64 `protobuf:"varint,4,opt,name=plan_id,json=planId,proto3" json:"plan_id,omitempty"`
 	// All changes that a committed plan created; `change_id` is the first.
-	ChangeIds     []uint64 `protobuf:"varint,5,rep,packed,name=change_ids,json=changeIds,proto3" json:"change_ids,omitempty"`
+	ChangeIds []uint64 `protobuf:"varint,5,rep,packed,name=change_ids,json=changeIds,proto3" json:"change_ids,omitempty"`
+	// The risks that the servers found and the request accepted.
+	AcceptedRisks []string `protobuf:"bytes,6,rep,name=accepted_risks,json=acceptedRisks,proto3" json:"accepted_risks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3086,6 +3191,13 @@ func (x *MutationResponse) GetPlanId() uint64 {
 func (x *MutationResponse) GetChangeIds() []uint64 {
 	if x != nil {
 		return x.ChangeIds
+	}
+	return nil
+}
+
+func (x *MutationResponse) GetAcceptedRisks() []string {
+	if x != nil {
+		return x.AcceptedRisks
 	}
 	return nil
 }
@@ -4064,7 +4176,8 @@ type Adoption struct {
 	// Open watch streams, and how many of them have applied the epoch.
 	Watchers uint32 `protobuf:"varint,2,opt,name=watchers,proto3" json:"watchers,omitempty"`
 	Adopted  uint32 `protobuf:"varint,3,opt,name=adopted,proto3" json:"adopted,omitempty"`
-	// Time from publication on this server until 50, 99 and 100% had applied it. Absent = not yet.
+	// Time until 50, 99 and 100% had applied it, from its publication on this server, or from a watcher's
+	// connection if that was later. Absent = not yet.
 	After_50Ms  *uint64 `protobuf:"varint,4,opt,name=after_50_ms,json=after50Ms,proto3,oneof" json:"after_50_ms,omitempty"`
 	After_99Ms  *uint64 `protobuf:"varint,5,opt,name=after_99_ms,json=after99Ms,proto3,oneof" json:"after_99_ms,omitempty"`
 	After_100Ms *uint64 `protobuf:"varint,6,opt,name=after_100_ms,json=after100Ms,proto3,oneof" json:"after_100_ms,omitempty"`
@@ -4426,7 +4539,11 @@ type NodeStatus struct {
 	// The records that the node may have lost. `problem` says it too. Leader only.
 	DataLoss *string `protobuf:"bytes,21,opt,name=data_loss,json=dataLoss,proto3,oneof" json:"data_loss,omitempty"`
 	// Present while the node has retained replicas in their grace period: the time until the last of those periods ends.
-	GraceLeftMs   *uint64 `protobuf:"varint,22,opt,name=grace_left_ms,json=graceLeftMs,proto3,oneof" json:"grace_left_ms,omitempty"`
+	GraceLeftMs *uint64 `protobuf:"varint,22,opt,name=grace_left_ms,json=graceLeftMs,proto3,oneof" json:"grace_left_ms,omitempty"`
+	// External rings: whether a mover has connected to the member's store in the last minute. Leader only.
+	StoreReached *bool `protobuf:"varint,23,opt,name=store_reached,json=storeReached,proto3,oneof" json:"store_reached,omitempty"`
+	// External rings: the member's first activation is not done, so its store may serve nothing.
+	Unactivated   bool `protobuf:"varint,24,opt,name=unactivated,proto3" json:"unactivated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4613,6 +4730,20 @@ func (x *NodeStatus) GetGraceLeftMs() uint64 {
 		return *x.GraceLeftMs
 	}
 	return 0
+}
+
+func (x *NodeStatus) GetStoreReached() bool {
+	if x != nil && x.StoreReached != nil {
+		return *x.StoreReached
+	}
+	return false
+}
+
+func (x *NodeStatus) GetUnactivated() bool {
+	if x != nil {
+		return x.Unactivated
+	}
+	return false
 }
 
 type WaveStatus struct {
@@ -5813,7 +5944,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\r_heard_ms_agoB\n" +
 	"\n" +
 	"\b_troubleB\x12\n" +
-	"\x10_probe_timed_out\"\xa9\x05\n" +
+	"\x10_probe_timed_out\"\xbc\x05\n" +
 	"\x11CreateRingRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -5833,8 +5964,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x13serve_when_isolated\x18  \x01(\bH\x02R\x11serveWhenIsolated\x88\x01\x01\x12-\n" +
 	"\x10safety_window_ms\x18! \x01(\x04H\x03R\x0esafetyWindowMs\x88\x01\x01\x12\x16\n" +
 	"\x06layout\x18\" \x01(\tR\x06layout\x12\x1b\n" +
-	"\x06tokens\x18# \x01(\rH\x04R\x06tokens\x88\x01\x01\x12\x1b\n" +
-	"\thash_tags\x18$ \x01(\bR\bhashTags\x12\x1c\n" +
+	"\x06tokens\x18# \x01(\rH\x04R\x06tokens\x88\x01\x01\x12 \n" +
+	"\thash_tags\x18$ \x01(\bH\x05R\bhashTags\x88\x01\x01\x12\x1c\n" +
 	"\texclusive\x18% \x01(\bR\texclusive\x12\x1a\n" +
 	"\bexternal\x18& \x01(\bR\bexternal\x12\x18\n" +
 	"\arecover\x18' \x01(\bR\arecoverB\n" +
@@ -5843,23 +5974,27 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\t_grace_msB\x16\n" +
 	"\x14_serve_when_isolatedB\x13\n" +
 	"\x11_safety_window_msB\t\n" +
-	"\a_tokens\"Q\n" +
-	"\x06WarmUp\x12\x19\n" +
-	"\blimit_ms\x18\x01 \x01(\x04R\alimitMs\x12,\n" +
-	"\x12hit_ratio_permille\x18\x02 \x01(\rR\x10hitRatioPermille\"\x84\x01\n" +
+	"\a_tokensB\f\n" +
+	"\n" +
+	"_hash_tags\"c\n" +
+	"\x06WarmUp\x12\x1e\n" +
+	"\blimit_ms\x18\x01 \x01(\x04H\x00R\alimitMs\x88\x01\x01\x12,\n" +
+	"\x12hit_ratio_permille\x18\x02 \x01(\rR\x10hitRatioPermilleB\v\n" +
+	"\t_limit_ms\"\x84\x01\n" +
 	"\x10SetWarmUpRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12+\n" +
 	"\awarm_up\x18\x03 \x01(\v2\x12.annulus.v1.WarmUpR\x06warmUp\x12\x10\n" +
-	"\x03off\x18\x04 \x01(\bR\x03off\"\x9a\x01\n" +
+	"\x03off\x18\x04 \x01(\bR\x03off\"\xbd\x01\n" +
 	"\x10FoundRingRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x14\n" +
 	"\x05nodes\x18\x03 \x03(\tR\x05nodes\x12\x16\n" +
-	"\x06accept\x18\x04 \x01(\bR\x06accept\x12%\n" +
-	"\x03map\x18\x05 \x01(\v2\x13.annulus.v1.SlotMapR\x03map\"\x9c\x02\n" +
+	"\x06accept\x18\x04 \x01(\bR\x06accept\x12!\n" +
+	"\faccept_risks\x18\x0f \x03(\tR\vacceptRisks\x12%\n" +
+	"\x03map\x18\x05 \x01(\v2\x13.annulus.v1.SlotMapR\x03map\"\xbf\x02\n" +
 	"\x0fJoinNodeRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -5869,9 +6004,10 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x06weight\x18\x05 \x01(\rH\x00R\x06weight\x88\x01\x01\x127\n" +
 	"\x15expected_layout_epoch\x18\x06 \x01(\x04H\x01R\x13expectedLayoutEpoch\x88\x01\x01\x12\x16\n" +
 	"\x06accept\x18\a \x01(\bR\x06accept\x12\x1b\n" +
-	"\tkeep_keys\x18\b \x01(\bR\bkeepKeysB\t\n" +
+	"\tkeep_keys\x18\b \x01(\bR\bkeepKeys\x12!\n" +
+	"\faccept_risks\x18\x0f \x03(\tR\vacceptRisksB\t\n" +
 	"\a_weightB\x18\n" +
-	"\x16_expected_layout_epoch\"\x82\x02\n" +
+	"\x16_expected_layout_epoch\"\xa5\x02\n" +
 	"\x10DrainNodeRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -5880,9 +6016,10 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x15expected_layout_epoch\x18\x04 \x01(\x04H\x00R\x13expectedLayoutEpoch\x88\x01\x01\x12\x19\n" +
 	"\x05steps\x18\x05 \x01(\rH\x01R\x05steps\x88\x01\x01\x12\x17\n" +
 	"\aon_exit\x18\x06 \x01(\bR\x06onExit\x12\x16\n" +
-	"\x06accept\x18\a \x01(\bR\x06acceptB\x18\n" +
+	"\x06accept\x18\a \x01(\bR\x06accept\x12!\n" +
+	"\faccept_risks\x18\x0f \x03(\tR\vacceptRisksB\x18\n" +
 	"\x16_expected_layout_epochB\b\n" +
-	"\x06_steps\"\x92\x02\n" +
+	"\x06_steps\"\xb5\x02\n" +
 	"\x12ReplaceNodeRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -5891,9 +6028,10 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x02by\x18\x04 \x01(\tR\x02by\x127\n" +
 	"\x15expected_layout_epoch\x18\x05 \x01(\x04H\x00R\x13expectedLayoutEpoch\x88\x01\x01\x12/\n" +
 	"\x06burial\x18\x06 \x01(\v2\x12.annulus.v1.BurialH\x01R\x06burial\x88\x01\x01\x12\x16\n" +
-	"\x06accept\x18\a \x01(\bR\x06acceptB\x18\n" +
+	"\x06accept\x18\a \x01(\bR\x06accept\x12!\n" +
+	"\faccept_risks\x18\x0f \x03(\tR\vacceptRisksB\x18\n" +
 	"\x16_expected_layout_epochB\t\n" +
-	"\a_burial\"\xf1\x01\n" +
+	"\a_burial\"\x94\x02\n" +
 	"\x11RemoveNodeRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -5901,36 +6039,41 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12*\n" +
 	"\x06burial\x18\x04 \x01(\v2\x12.annulus.v1.BurialR\x06burial\x127\n" +
 	"\x15expected_layout_epoch\x18\x05 \x01(\x04H\x00R\x13expectedLayoutEpoch\x88\x01\x01\x12\x16\n" +
-	"\x06accept\x18\x06 \x01(\bR\x06acceptB\x18\n" +
-	"\x16_expected_layout_epoch\"\x81\x02\n" +
+	"\x06accept\x18\x06 \x01(\bR\x06accept\x12!\n" +
+	"\faccept_risks\x18\x0f \x03(\tR\vacceptRisksB\x18\n" +
+	"\x16_expected_layout_epoch\"\xb4\x02\n" +
 	"\x10SetWeightRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x12\n" +
-	"\x04node\x18\x03 \x01(\tR\x04node\x12\x16\n" +
-	"\x06weight\x18\x04 \x01(\rR\x06weight\x127\n" +
-	"\x15expected_layout_epoch\x18\x05 \x01(\x04H\x00R\x13expectedLayoutEpoch\x88\x01\x01\x12\x19\n" +
-	"\x05steps\x18\x06 \x01(\rH\x01R\x05steps\x88\x01\x01\x12\x16\n" +
-	"\x06accept\x18\a \x01(\bR\x06acceptB\x18\n" +
+	"\x04node\x18\x03 \x01(\tR\x04node\x12\x1b\n" +
+	"\x06weight\x18\x04 \x01(\rH\x00R\x06weight\x88\x01\x01\x127\n" +
+	"\x15expected_layout_epoch\x18\x05 \x01(\x04H\x01R\x13expectedLayoutEpoch\x88\x01\x01\x12\x19\n" +
+	"\x05steps\x18\x06 \x01(\rH\x02R\x05steps\x88\x01\x01\x12\x16\n" +
+	"\x06accept\x18\a \x01(\bR\x06accept\x12!\n" +
+	"\faccept_risks\x18\x0f \x03(\tR\vacceptRisksB\t\n" +
+	"\a_weightB\x18\n" +
 	"\x16_expected_layout_epochB\b\n" +
-	"\x06_steps\"\xd6\x01\n" +
+	"\x06_steps\"\xf9\x01\n" +
 	"\x0eSetZoneRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x12\n" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12\x12\n" +
 	"\x04zone\x18\x04 \x01(\tR\x04zone\x12\x16\n" +
-	"\x06accept\x18\x05 \x01(\bR\x06accept\x127\n" +
+	"\x06accept\x18\x05 \x01(\bR\x06accept\x12!\n" +
+	"\faccept_risks\x18\x0f \x03(\tR\vacceptRisks\x127\n" +
 	"\x15expected_layout_epoch\x18\x06 \x01(\x04H\x00R\x13expectedLayoutEpoch\x88\x01\x01B\x18\n" +
-	"\x16_expected_layout_epoch\"\xc4\x01\n" +
+	"\x16_expected_layout_epoch\"\xe7\x01\n" +
 	"\x10DrainZoneRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x12\n" +
 	"\x04zone\x18\x03 \x01(\tR\x04zone\x12\x16\n" +
-	"\x06accept\x18\x04 \x01(\bR\x06accept\x127\n" +
+	"\x06accept\x18\x04 \x01(\bR\x06accept\x12!\n" +
+	"\faccept_risks\x18\x0f \x03(\tR\vacceptRisks\x127\n" +
 	"\x15expected_layout_epoch\x18\x05 \x01(\x04H\x00R\x13expectedLayoutEpoch\x88\x01\x01B\x18\n" +
-	"\x16_expected_layout_epoch\"\xe1\x01\n" +
+	"\x16_expected_layout_epoch\"\x84\x02\n" +
 	"\x15SetReplicationRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -5938,9 +6081,10 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x02rf\x18\x03 \x01(\rR\x02rf\x12\f\n" +
 	"\x01w\x18\x04 \x01(\rR\x01w\x12\f\n" +
 	"\x01r\x18\x05 \x01(\rR\x01r\x12\x16\n" +
-	"\x06accept\x18\x06 \x01(\bR\x06accept\x127\n" +
+	"\x06accept\x18\x06 \x01(\bR\x06accept\x12!\n" +
+	"\faccept_risks\x18\x0f \x03(\tR\vacceptRisks\x127\n" +
 	"\x15expected_layout_epoch\x18\a \x01(\x04H\x00R\x13expectedLayoutEpoch\x88\x01\x01B\x18\n" +
-	"\x16_expected_layout_epoch\"\xfd\x02\n" +
+	"\x16_expected_layout_epoch\"\xa0\x03\n" +
 	"\x0eConvertRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -5953,12 +6097,13 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x04seed\x18\b \x01(\x04H\x04R\x04seed\x88\x01\x01\x12!\n" +
 	"\fignore_space\x18\t \x01(\bR\vignoreSpace\x12\x16\n" +
 	"\x06accept\x18\n" +
-	" \x01(\bR\x06acceptB\a\n" +
+	" \x01(\bR\x06accept\x12!\n" +
+	"\faccept_risks\x18\x0f \x03(\tR\vacceptRisksB\a\n" +
 	"\x05_hashB\t\n" +
 	"\a_layoutB\t\n" +
 	"\a_tokensB\x18\n" +
 	"\x16_expected_layout_epochB\a\n" +
-	"\x05_seed\"\x80\x02\n" +
+	"\x05_seed\"\xa3\x02\n" +
 	"\n" +
 	"PinRequest\x12\x1d\n" +
 	"\n" +
@@ -5968,8 +6113,9 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x05slots\x18\x04 \x03(\v2\x14.annulus.v1.SlotSpanR\x05slots\x12\x14\n" +
 	"\x05owner\x18\x05 \x01(\bR\x05owner\x127\n" +
 	"\x15expected_layout_epoch\x18\x06 \x01(\x04H\x00R\x13expectedLayoutEpoch\x88\x01\x01\x12\x16\n" +
-	"\x06accept\x18\a \x01(\bR\x06acceptB\x18\n" +
-	"\x16_expected_layout_epoch\"\xec\x01\n" +
+	"\x06accept\x18\a \x01(\bR\x06accept\x12!\n" +
+	"\faccept_risks\x18\x0f \x03(\tR\vacceptRisksB\x18\n" +
+	"\x16_expected_layout_epoch\"\xa1\x02\n" +
 	"\fUnpinRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -5977,7 +6123,9 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12*\n" +
 	"\x05slots\x18\x04 \x03(\v2\x14.annulus.v1.SlotSpanR\x05slots\x127\n" +
 	"\x15expected_layout_epoch\x18\x05 \x01(\x04H\x00R\x13expectedLayoutEpoch\x88\x01\x01\x12\x16\n" +
-	"\x06accept\x18\x06 \x01(\bR\x06acceptB\x18\n" +
+	"\x06accept\x18\x06 \x01(\bR\x06accept\x12!\n" +
+	"\faccept_risks\x18\x0f \x03(\tR\vacceptRisks\x12\x10\n" +
+	"\x03all\x18\a \x01(\bR\x03allB\x18\n" +
 	"\x16_expected_layout_epoch\"\x97\x01\n" +
 	"\x0fMaintainRequest\x12\x1d\n" +
 	"\n" +
@@ -6060,12 +6208,14 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\bafter_ms\x18\x03 \x01(\x04H\x00R\aafterMs\x88\x01\x01\x12\x14\n" +
 	"\x05never\x18\x04 \x01(\bR\x05never\x12\x16\n" +
 	"\x06accept\x18\x05 \x01(\bR\x06acceptB\v\n" +
-	"\t_after_ms\"d\n" +
+	"\t_after_ms\"u\n" +
 	"\x15SetSelfServiceRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
-	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x18\n" +
-	"\aallowed\x18\x03 \x01(\bR\aallowed\"d\n" +
+	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x1d\n" +
+	"\aallowed\x18\x03 \x01(\bH\x00R\aallowed\x88\x01\x01B\n" +
+	"\n" +
+	"\b_allowed\"d\n" +
 	"\tStateLoss\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
 	"\x05slots\x18\x02 \x01(\rR\x05slots\x12\x18\n" +
@@ -6085,14 +6235,15 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x1b\n" +
 	"\x06reason\x18\x03 \x01(\tH\x00R\x06reason\x88\x01\x01\x12\x18\n" +
 	"\arelease\x18\x04 \x01(\bR\areleaseB\t\n" +
-	"\a_reason\"\x93\x01\n" +
+	"\a_reason\"\xba\x01\n" +
 	"\x10MutationResponse\x12\x1b\n" +
 	"\tchange_id\x18\x01 \x01(\x04R\bchangeId\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x14\n" +
 	"\x05notes\x18\x03 \x03(\tR\x05notes\x12\x17\n" +
 	"\aplan_id\x18\x04 \x01(\x04R\x06planId\x12\x1d\n" +
 	"\n" +
-	"change_ids\x18\x05 \x03(\x04R\tchangeIds\"<\n" +
+	"change_ids\x18\x05 \x03(\x04R\tchangeIds\x12%\n" +
+	"\x0eaccepted_risks\x18\x06 \x03(\tR\racceptedRisks\"<\n" +
 	"\x10ListRingsRequest\x12(\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\"v\n" +
 	"\x11ListRingsResponse\x123\n" +
@@ -6251,7 +6402,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\tPinStatus\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\bR\x05owner\x12*\n" +
-	"\x05slots\x18\x03 \x03(\v2\x14.annulus.v1.SlotSpanR\x05slots\"\xc2\a\n" +
+	"\x05slots\x18\x03 \x03(\v2\x14.annulus.v1.SlotSpanR\x05slots\"\xa0\b\n" +
 	"\n" +
 	"NodeStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12 \n" +
@@ -6278,7 +6429,9 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x05ready\x18\x14 \x01(\bH\bR\x05ready\x88\x01\x01\x12 \n" +
 	"\tdata_loss\x18\x15 \x01(\tH\tR\bdataLoss\x88\x01\x01\x12'\n" +
 	"\rgrace_left_ms\x18\x16 \x01(\x04H\n" +
-	"R\vgraceLeftMs\x88\x01\x01B\t\n" +
+	"R\vgraceLeftMs\x88\x01\x01\x12(\n" +
+	"\rstore_reached\x18\x17 \x01(\bH\vR\fstoreReached\x88\x01\x01\x12 \n" +
+	"\vunactivated\x18\x18 \x01(\bR\vunactivatedB\t\n" +
 	"\a_linkedB\x0f\n" +
 	"\r_heard_ms_agoB\x10\n" +
 	"\x0e_adopted_epochB\a\n" +
@@ -6292,7 +6445,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x06_readyB\f\n" +
 	"\n" +
 	"_data_lossB\x10\n" +
-	"\x0e_grace_left_ms\"h\n" +
+	"\x0e_grace_left_msB\x10\n" +
+	"\x0e_store_reached\"h\n" +
 	"\n" +
 	"WaveStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
@@ -6875,6 +7029,7 @@ func file_annulus_v1_admin_proto_init() {
 	file_annulus_v1_upgrade_proto_init()
 	file_annulus_v1_watch_proto_init()
 	file_annulus_v1_admin_proto_msgTypes[4].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[5].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[8].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[9].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[10].OneofWrappers = []any{}
@@ -6889,6 +7044,7 @@ func file_annulus_v1_admin_proto_init() {
 	file_annulus_v1_admin_proto_msgTypes[19].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[25].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[29].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[30].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[34].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[39].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[40].OneofWrappers = []any{}

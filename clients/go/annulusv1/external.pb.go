@@ -1542,7 +1542,7 @@ type SetAvailabilityRequest struct {
 	RequestId     []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	Ring          string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
 	Node          string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
-	Down          bool                   `protobuf:"varint,4,opt,name=down,proto3" json:"down,omitempty"`
+	Down          *bool                  `protobuf:"varint,4,opt,name=down,proto3,oneof" json:"down,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1599,8 +1599,8 @@ func (x *SetAvailabilityRequest) GetNode() string {
 }
 
 func (x *SetAvailabilityRequest) GetDown() bool {
-	if x != nil {
-		return x.Down
+	if x != nil && x.Down != nil {
+		return *x.Down
 	}
 	return false
 }
@@ -2592,13 +2592,14 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\a_weightB\x0e\n" +
 	"\f_old_addressB\n" +
 	"\n" +
-	"\b_stopped\"s\n" +
+	"\b_stopped\"\x81\x01\n" +
 	"\x16SetAvailabilityRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x12\n" +
-	"\x04node\x18\x03 \x01(\tR\x04node\x12\x12\n" +
-	"\x04down\x18\x04 \x01(\bR\x04down\"\xee\x01\n" +
+	"\x04node\x18\x03 \x01(\tR\x04node\x12\x17\n" +
+	"\x04down\x18\x04 \x01(\bH\x00R\x04down\x88\x01\x01B\a\n" +
+	"\x05_down\"\xee\x01\n" +
 	"\x0fSetOwnerRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -2766,6 +2767,7 @@ func file_annulus_v1_external_proto_init() {
 	file_annulus_v1_external_proto_msgTypes[10].OneofWrappers = []any{}
 	file_annulus_v1_external_proto_msgTypes[14].OneofWrappers = []any{}
 	file_annulus_v1_external_proto_msgTypes[16].OneofWrappers = []any{}
+	file_annulus_v1_external_proto_msgTypes[17].OneofWrappers = []any{}
 	file_annulus_v1_external_proto_msgTypes[23].OneofWrappers = []any{}
 	file_annulus_v1_external_proto_msgTypes[27].OneofWrappers = []any{}
 	type x struct{}

@@ -356,7 +356,7 @@ func (x *PlannedDrain) GetNode() string {
 type PlannedWeight struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	Weight        uint32                 `protobuf:"varint,2,opt,name=weight,proto3" json:"weight,omitempty"`
+	Weight        *uint32                `protobuf:"varint,2,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -399,8 +399,8 @@ func (x *PlannedWeight) GetNode() string {
 }
 
 func (x *PlannedWeight) GetWeight() uint32 {
-	if x != nil {
-		return x.Weight
+	if x != nil && x.Weight != nil {
+		return *x.Weight
 	}
 	return 0
 }
@@ -821,7 +821,9 @@ type PlannedUnpin struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Node  string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	// Empty: every slot that is pinned to the node.
-	Slots         []*SlotSpan `protobuf:"bytes,2,rep,name=slots,proto3" json:"slots,omitempty"`
+	Slots []*SlotSpan `protobuf:"bytes,2,rep,name=slots,proto3" json:"slots,omitempty"`
+	// As in UnpinRequest.
+	All           bool `protobuf:"varint,3,opt,name=all,proto3" json:"all,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -868,6 +870,13 @@ func (x *PlannedUnpin) GetSlots() []*SlotSpan {
 		return x.Slots
 	}
 	return nil
+}
+
+func (x *PlannedUnpin) GetAll() bool {
+	if x != nil {
+		return x.All
+	}
+	return false
 }
 
 // The operator's confirmations for the forced removal of a dead member.
@@ -1057,8 +1066,9 @@ type PlanRequest struct {
 	PlanId    uint64                 `protobuf:"varint,3,opt,name=plan_id,json=planId,proto3" json:"plan_id,omitempty"`
 	// Commit even if a node seems to lack the disk space. Its copies then pause at its reserve.
 	IgnoreSpace bool `protobuf:"varint,4,opt,name=ignore_space,json=ignoreSpace,proto3" json:"ignore_space,omitempty"`
-	// Accept that the stores of new members delete keys that the ring did not write.
-	Accept        bool `protobuf:"varint,5,opt,name=accept,proto3" json:"accept,omitempty"`
+	// As in JoinNodeRequest.
+	Accept        bool     `protobuf:"varint,5,opt,name=accept,proto3" json:"accept,omitempty"`
+	AcceptRisks   []string `protobuf:"bytes,15,rep,name=accept_risks,json=acceptRisks,proto3" json:"accept_risks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1126,6 +1136,13 @@ func (x *PlanRequest) GetAccept() bool {
 		return x.Accept
 	}
 	return false
+}
+
+func (x *PlanRequest) GetAcceptRisks() []string {
+	if x != nil {
+		return x.AcceptRisks
+	}
+	return nil
 }
 
 type ListPlansRequest struct {
@@ -2328,10 +2345,11 @@ const file_annulus_v1_plan_proto_rawDesc = "" +
 	"\x06weight\x18\x03 \x01(\rH\x00R\x06weight\x88\x01\x01B\t\n" +
 	"\a_weight\"\"\n" +
 	"\fPlannedDrain\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\";\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\"K\n" +
 	"\rPlannedWeight\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\x12\x16\n" +
-	"\x06weight\x18\x02 \x01(\rR\x06weight\"p\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1b\n" +
+	"\x06weight\x18\x02 \x01(\rH\x00R\x06weight\x88\x01\x01B\t\n" +
+	"\a_weight\"p\n" +
 	"\x0ePlannedReplace\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x0e\n" +
 	"\x02by\x18\x02 \x01(\tR\x02by\x12/\n" +
@@ -2360,10 +2378,11 @@ const file_annulus_v1_plan_proto_rawDesc = "" +
 	"PlannedPin\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12*\n" +
 	"\x05slots\x18\x02 \x03(\v2\x14.annulus.v1.SlotSpanR\x05slots\x12\x14\n" +
-	"\x05owner\x18\x03 \x01(\bR\x05owner\"N\n" +
+	"\x05owner\x18\x03 \x01(\bR\x05owner\"`\n" +
 	"\fPlannedUnpin\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12*\n" +
-	"\x05slots\x18\x02 \x03(\v2\x14.annulus.v1.SlotSpanR\x05slots\"\x89\x01\n" +
+	"\x05slots\x18\x02 \x03(\v2\x14.annulus.v1.SlotSpanR\x05slots\x12\x10\n" +
+	"\x03all\x18\x03 \x01(\bR\x03all\"\x89\x01\n" +
 	"\x06Burial\x12(\n" +
 	"\x04lost\x18\x01 \x03(\v2\x14.annulus.v1.SlotSpanR\x04lost\x12\x1d\n" +
 	"\astopped\x18\x02 \x01(\tH\x00R\astopped\x88\x01\x01\x12*\n" +
@@ -2377,14 +2396,15 @@ const file_annulus_v1_plan_proto_rawDesc = "" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x123\n" +
-	"\achanges\x18\x03 \x03(\v2\x19.annulus.v1.PlannedChangeR\achanges\"\x94\x01\n" +
+	"\achanges\x18\x03 \x03(\v2\x19.annulus.v1.PlannedChangeR\achanges\"\xb7\x01\n" +
 	"\vPlanRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x17\n" +
 	"\aplan_id\x18\x03 \x01(\x04R\x06planId\x12!\n" +
 	"\fignore_space\x18\x04 \x01(\bR\vignoreSpace\x12\x16\n" +
-	"\x06accept\x18\x05 \x01(\bR\x06accept\"P\n" +
+	"\x06accept\x18\x05 \x01(\bR\x06accept\x12!\n" +
+	"\faccept_risks\x18\x0f \x03(\tR\vacceptRisks\"P\n" +
 	"\x10ListPlansRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12(\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\"v\n" +
@@ -2621,6 +2641,7 @@ func file_annulus_v1_plan_proto_init() {
 		(*PlannedChange_Layout)(nil),
 	}
 	file_annulus_v1_plan_proto_msgTypes[1].OneofWrappers = []any{}
+	file_annulus_v1_plan_proto_msgTypes[3].OneofWrappers = []any{}
 	file_annulus_v1_plan_proto_msgTypes[4].OneofWrappers = []any{}
 	file_annulus_v1_plan_proto_msgTypes[9].OneofWrappers = []any{}
 	file_annulus_v1_plan_proto_msgTypes[12].OneofWrappers = []any{}

@@ -54,7 +54,7 @@ pub(super) fn checked(message: Message) -> Result<Change, ApiError> {
         },
         Message::Weight(weight) => Change::Weight {
             node: node(&weight.node)?,
-            weight: convert::weight("weight", weight.weight)?,
+            weight: convert::weight("weight", weight.weight())?,
         },
         Message::Replace(replace) => Change::Replace {
             node: node(&replace.node)?,
@@ -120,7 +120,7 @@ pub(super) fn message(change: &Change) -> v1::PlannedChange {
         }),
         Change::Weight { node, weight } => Message::Weight(v1::PlannedWeight {
             node: node.to_string(),
-            weight: weight.get(),
+            weight: Some(weight.get()),
         }),
         Change::Replace {
             node, by, removal, ..
@@ -158,6 +158,7 @@ pub(super) fn message(change: &Change) -> v1::PlannedChange {
             owner: *kind == PinKind::Owner,
         }),
         Change::Unpin { node, slots } => Message::Unpin(v1::PlannedUnpin {
+            all: false,
             node: node.to_string(),
             slots: slots.as_ref().map(span_messages).unwrap_or_default(),
         }),

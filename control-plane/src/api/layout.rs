@@ -2,7 +2,7 @@
 
 use annulus_membership::{Change, ChangePhase, RingCommand, RingState};
 use annulus_proto::v1;
-use annulus_ring::{Epoch, HashName, Strategy};
+use annulus_ring::{Epoch, HashName, Replication, Strategy};
 
 use super::status::ApiError;
 
@@ -51,6 +51,18 @@ pub(super) fn eventual(ring: &RingState) -> Strategy {
         _ => None,
     });
     pending.unwrap_or(ring.config.strategy)
+}
+
+/// The replication that the ring will have once its queued and running changes have finished.
+pub(super) fn eventual_replication(ring: &RingState) -> Replication {
+    let mut newest_first = ring.changes.values().rev();
+    let pending = newest_first.find_map(|record| match (&record.change, &record.phase) {
+        (Change::Replication { to, .. }, ChangePhase::Queued | ChangePhase::Running(_)) => {
+            Some(*to)
+        }
+        _ => None,
+    });
+    pending.unwrap_or(ring.config.replication)
 }
 
 /// The command that `request` means on a ring whose layout is `current`.

@@ -3,6 +3,7 @@
 
 use annulus_membership::{
     BatchId, Hello, RingCommand, State,
+    access::MAX_REVOKED,
     recovery::{HeldView, NodeState, Standing, ViewId},
 };
 use annulus_proto::{
@@ -11,6 +12,7 @@ use annulus_proto::{
     v1,
 };
 use annulus_ring::{Epoch, Generation, RingName, SessionId, Slot};
+use annulus_security::Identity;
 
 use super::{publish, status::ApiError};
 use crate::{
@@ -108,6 +110,7 @@ impl Claim {
                 view,
                 has_safety_window: lineage.has_safety_window,
                 history: Generation(lineage.history),
+                revocations: lineage.revocations.map(checked).transpose()?,
             },
         })
     }
@@ -150,6 +153,16 @@ impl Claim {
         )))
     }
 
+    /// The refusal of a node whose list predates a restore and has identities that the servers accept. Admitting the
+    /// node would replace its list. Only a recovery may add them, because a node could have forged them.
+    pub(super) fn unknown_revocations(&self, state: &State) -> Option<ApiError> {
+        let unknown = lost_in_restore(state, self.report.revocations.as_ref()?);
+        (!unknown.is_empty()).then(|| ApiError::RevocationsUnknown {
+            node: self.report.node.hello.registration.node.clone(),
+            identities: unknown.join(", "),
+        })
+    }
+
     /// Puts the ring into recovery if the node has seen newer state than the servers have. The caller has
     /// confirmed that this server leads.
     pub(super) async fn screen(
@@ -180,6 +193,31 @@ impl Claim {
         }
         Ok(screened)
     }
+}
+
+/// The identities in `list` that the servers do not refuse, if they were restored after it was sent.
+fn lost_in_restore<'a>(state: &State, list: &'a v1::Revocations) -> Vec<&'a str> {
+    if list.history >= state.generation_floor.0 {
+        return Vec::new();
+    }
+    let known = &state.revocations.identities;
+    let identities = list.identities.iter().map(String::as_str);
+    identities
+        .filter(|name| !known.contains_key(*name))
+        .collect()
+}
+
+/// Rejects a list that no server can have sent.
+fn checked(list: v1::Revocations) -> Result<v1::Revocations, ApiError> {
+    let is_identity = |text: &String| {
+        text.parse::<Identity>()
+            .is_ok_and(|identity| identity.rings().is_empty())
+    };
+    if list.identities.len() > MAX_REVOKED || !list.identities.iter().all(is_identity) {
+        let reason = format!("expected at most {MAX_REVOKED} identities of the form ROLE/NAME");
+        return Err(ApiError::field("lineage.revocations", reason));
+    }
+    Ok(list)
 }
 
 fn held_view(
@@ -221,4 +259,25 @@ fn held_view(
             .collect(),
         manifest: view.manifest.as_deref().unwrap_or_default().to_vec(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_list_from_before_a_restore_has_lost_revocations() {
+        let state = State {
+            generation_floor: Generation(5),
+            ..State::default()
+        };
+        for (history, expected) in [(0, &["client/web"][..]), (5, &[])] {
+            let list = v1::Revocations {
+                identities: vec!["client/web".to_owned()],
+                history,
+                version: 1,
+            };
+            assert_eq!(lost_in_restore(&state, &list), expected);
+        }
+    }
 }

@@ -88,10 +88,7 @@ pub(super) fn survey(state: &State, name: &RingName, ring: &RingState) -> Option
 /// What the stores should record. A member that awaits its first activation may still record anything.
 pub(super) fn audit(state: &State, name: &RingName, ring: &RingState) -> v1::AuditStoresResponse {
     let moves = ring.external.moves.values();
-    let first = moves
-        .clone()
-        .filter(|slot_move| slot_move.is_first_activation());
-    let unactivated: BTreeSet<&NodeId> = first.flat_map(|slot_move| &slot_move.target).collect();
+    let unactivated = unactivated(ring);
     let nodes = ring
         .members
         .keys()
@@ -172,4 +169,11 @@ fn member(ring: &RingState, node: &NodeId) -> Member {
             .unwrap_or_default(),
         dead: ring.is_force_removed(node),
     }
+}
+
+/// The members whose first activation is not done.
+pub(super) fn unactivated(ring: &RingState) -> BTreeSet<&NodeId> {
+    let moves = ring.external.moves.values();
+    let first = moves.filter(|slot_move| slot_move.is_first_activation());
+    first.flat_map(|slot_move| &slot_move.target).collect()
 }

@@ -132,6 +132,7 @@ fn gaps(ring: &RingState, gaps: &v1::ReplicaGaps) -> Gaps {
         unsent: slots(&gaps.unsent),
         dropped: slots(&gaps.dropped),
         has_evicted: gaps.has_evicted,
+        memory_limit: (gaps.memory_limit_bytes > 0).then_some(gaps.memory_limit_bytes),
     }
 }
 

@@ -48,7 +48,8 @@ pub(crate) fn ring(
                 || condition.code() == condition::Code::DrainedNodeDown
         });
     let waiting = hints::fill_all(&condition::sentences(&blockers), name.as_str());
-    let removals = condition::removal_notices(ring, wall_ms);
+    let mut removals = condition::stored_losses(ring, reports);
+    removals.extend(condition::removal_notices(ring, wall_ms));
     let notices = reports.map_or_else(Vec::new, |reports| condition::store_notices(ring, reports));
     let mut warnings = condition::sentences(&removals);
     warnings.extend(hints::fill_all(&ring.warnings(&view.totals), name.as_str()));
@@ -90,7 +91,7 @@ pub(crate) fn ring(
         w: replication.w.into(),
         r: replication.r.into(),
         founded: ring.founded,
-        nodes: nodes(view, reports.filter(|_| has_agents), now_ms),
+        nodes: nodes(view, reports, now_ms),
         changes: ring
             .changes
             .iter()
@@ -130,7 +131,7 @@ pub(crate) fn ring(
         pins: pins(ring),
         kind: ring.mode().kind().to_string(),
         warm_up: (!ring.config.warm_up.is_none()).then(|| v1::WarmUp {
-            limit_ms: ring.config.warm_up.limit_ms(),
+            limit_ms: Some(ring.config.warm_up.limit_ms()),
             hit_ratio_permille: ring
                 .config
                 .warm_up
@@ -390,9 +391,13 @@ fn nodes(view: &RingView, reports: Option<&Reports>, now_ms: u64) -> Vec<v1::Nod
             .max(*longest);
     }
     let shares = view.totals.shares(ring);
+    let probes = reports.filter(|_| ring.capabilities().has_movers);
+    let probes = probes.map(|reports| &reports.movers.probes);
+    let reports = reports.filter(|_| ring.capabilities().has_agents);
     let service = |node: &NodeId| Some(ring.registered(node)?.service.as_ref()?.to_string());
     let problem = |node: &NodeId| Some(reports?.problem(node)?.message.clone());
     let data_loss = |node: &NodeId| reports?.problem(node)?.data_loss.clone();
+    let unactivated = super::move_task::unactivated(ring);
     let mut nodes: Vec<v1::NodeStatus> = ring
         .members
         .values()
@@ -414,6 +419,8 @@ fn nodes(view: &RingView, reports: Option<&Reports>, now_ms: u64) -> Vec<v1::Nod
                 owned_ranges: owned,
                 maintenance_left_ms: left_ms(&member.node_id),
                 grace_left_ms: graces.get(&member.node_id).copied().filter(|ms| *ms > 0),
+                store_reached: probes.map(|probes| probes.has_reached(member, now_ms)),
+                unactivated: unactivated.contains(&member.node_id),
                 ..v1::NodeStatus::default()
             }
         })

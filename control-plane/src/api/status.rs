@@ -14,6 +14,7 @@ use annulus_membership::{Rejection, rejection::cause};
 use annulus_proto::{
     convert::ConvertError,
     grpc::{self, slots_metadata},
+    risk,
 };
 use annulus_publish::TooManyStreams;
 use annulus_ring::{
@@ -205,6 +206,17 @@ pub(crate) enum ApiError {
          their replicas after the upgrade: {members}"
     )]
     ComparisonPending { node: NodeId, members: String },
+    /// A change has risks that the request does not accept. `name` is that of the first such risk's own refusal.
+    #[error("the change has {} risk(s): {}", described.len(), described.join(". "))]
+    Risks {
+        name: String,
+        described: Vec<String>,
+        /// The names with which the request would succeed.
+        risks: Vec<String>,
+    },
+    /// A new replication would leave one replica, or quorums that can lose writes.
+    #[error("{0}")]
+    WeakensReplication(String),
     /// A new hash would delete every entry of a cache.
     #[error("a new hash deletes every entry of the cache {ring}")]
     EmptiesCache { ring: RingName },
@@ -220,6 +232,17 @@ pub(crate) enum ApiError {
     /// An adoption would empty the servers of a cache.
     #[error("ring {ring} stays in recovery: {effect}")]
     EmptiesServers { ring: RingName, effect: String },
+    /// An adoption would have to revoke identities, and the caller is no admin.
+    #[error(
+        "ring {ring} stays in recovery: its nodes have saved revocations that the servers lack; adopt it as an admin of all rings, which keeps them"
+    )]
+    RevocationsLost { ring: RingName },
+    /// A node that missed a recovery has saved revocations that the servers lack.
+    #[error(
+        "node {node} has saved revocations that the restored servers lack: {identities}; revoke each again (see \
+         `annulus access revoke --help`), or if they are lifted, delete the node's .revocations file and restart it"
+    )]
+    RevocationsUnknown { node: NodeId, identities: String },
     /// A new member's store would delete keys that the ring did not write.
     #[error("{0}")]
     ForeignKeys(String),
@@ -281,6 +304,7 @@ impl ApiError {
         let metadata = match &self {
             Self::Rejected(rejection) => subjects(rejection, &message),
             Self::Reworded { rejection, .. } => subjects(rejection, &message),
+            Self::Risks { risks, .. } => vec![(risk::METADATA_KEY, risks.join(","))],
             Self::ReplicasRunning { node, .. } => vec![("node", node.to_string())],
             Self::Servers(ServerChangeError::Unavailable { .. }) => {
                 vec![("cause", cause::SERVER_UNAVAILABLE.to_owned())]
@@ -318,10 +342,14 @@ impl ApiError {
             | Self::NotEnoughMemory(_)
             | Self::KeysAtRisk { .. }
             | Self::ComparisonPending { .. }
+            | Self::Risks { .. }
+            | Self::WeakensReplication(_)
             | Self::EmptiesCache { .. }
             | Self::RemovalLosesState { .. }
             | Self::EmptiesStore { .. }
             | Self::EmptiesServers { .. }
+            | Self::RevocationsLost { .. }
+            | Self::RevocationsUnknown { .. }
             | Self::ForeignKeys(_)
             | Self::KeysUnknown(_)
             | Self::LossReported(_)
@@ -390,10 +418,14 @@ impl ApiError {
             Self::NotEnoughMemory(_) => "NotEnoughMemory",
             Self::KeysAtRisk { .. } => "KeysAtRisk",
             Self::ComparisonPending { .. } => "ComparisonPending",
+            Self::Risks { name, .. } => name,
+            Self::WeakensReplication(_) => "WeakensReplication",
             Self::EmptiesCache { .. } => "EmptiesCache",
             Self::RemovalLosesState { .. } => "RemovalLosesState",
             Self::EmptiesStore { .. } => "EmptiesStore",
             Self::EmptiesServers { .. } => "EmptiesServers",
+            Self::RevocationsLost { .. } => "RevocationsLost",
+            Self::RevocationsUnknown { .. } => "RevocationsUnknown",
             Self::ForeignKeys(_) => "ForeignKeys",
             Self::KeysUnknown(_) => "KeysUnknown",
             Self::LossReported(_) => "LossReported",

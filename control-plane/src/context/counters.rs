@@ -55,6 +55,7 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::Register(_) => "register",
         RingCommand::SetEndpoint { .. } => "set_endpoint",
         RingCommand::SetService { .. } => "set_service",
+        RingCommand::SetLoss { .. } => "set_loss",
         RingCommand::SetKeepOnRestart { .. } => "set_keep_on_restart",
         RingCommand::Change { change, .. } => change.kind(),
         RingCommand::ChangeBySteps { change, .. } | RingCommand::Requested { change, .. } => {

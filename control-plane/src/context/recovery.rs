@@ -27,6 +27,7 @@ pub(crate) struct Report {
     pub(crate) build: v1::Build,
     pub(crate) view: Option<HeldView>,
     pub(crate) has_safety_window: bool,
+    pub(crate) revocations: Option<v1::Revocations>,
 }
 
 /// The recovery reports of each ring. If the state's lock is needed too, take it first.
@@ -40,6 +41,8 @@ struct Survey {
     generation: Option<Generation>,
     reason: String,
     history: Generation,
+    /// The newest list that any node enforces.
+    revocations: v1::Revocations,
     /// Sorted by node ID.
     nodes: Vec<NodeState>,
     /// The time of each node's last report, and its build.
@@ -56,6 +59,10 @@ fn generation(state: &State, ring: &RingName) -> Option<Generation> {
 
 fn id(node: &NodeState) -> &NodeId {
     &node.hello.registration.node
+}
+
+fn order(list: &v1::Revocations) -> (u64, u64) {
+    (list.history, list.version)
 }
 
 impl Survey {
@@ -146,6 +153,11 @@ impl Recoveries {
         }
         reason.clone_into(&mut survey.reason);
         survey.history = survey.history.max(report.history);
+        if let Some(list) = report.revocations
+            && order(&list) > order(&survey.revocations)
+        {
+            survey.revocations = list;
+        }
         let node = report.node;
         survey.insert(node.clone(), report.build, now_ms);
         let mut send_view = survey.missing_view(state, ring) == Some(node.view_id);
@@ -197,6 +209,22 @@ impl Recoveries {
             .lock()
             .get(ring)
             .map_or(Generation(0), |survey| survey.history)
+    }
+
+    /// The identities that the nodes refuse, and whose revocations the servers have lost.
+    pub(crate) fn lost_revocations(&self, state: &State, ring: &RingName) -> Vec<String> {
+        let own = &state.revocations;
+        let lost = self.with_survey(state, ring, |survey| {
+            let saved = &survey.revocations;
+            // Versions compare only between two restores. Here, the servers have lifted the rest.
+            if saved.history == state.generation_floor.0 && saved.version <= own.version {
+                return Vec::new();
+            }
+            let identities = saved.identities.iter();
+            let lost = identities.filter(|identity| !own.identities.contains_key(*identity));
+            lost.cloned().collect()
+        });
+        lost.unwrap_or_default()
     }
 
     /// The build of a reporting agent.

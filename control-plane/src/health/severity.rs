@@ -40,6 +40,7 @@ pub(super) fn of(ring: &RingStatus, condition: &Condition) -> Severity {
             Critical
         }
 
+        Code::DataLoss => Critical,
         Code::DiskStalled => when(
             member().is_some_and(|member| !members::is_excused(ring, member)),
             Warning,
@@ -125,7 +126,6 @@ pub(super) fn of(ring: &RingStatus, condition: &Condition) -> Severity {
         | Code::NodeNoHeartbeat
         | Code::ReplicaAway
         | Code::ProblemReported
-        | Code::DataLoss
         | Code::StateLost
         | Code::WebsocketsUnchecked
         | Code::ChangeStuck

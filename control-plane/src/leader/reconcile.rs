@@ -561,6 +561,7 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::SetEndpoint { .. }
         | RingCommand::SetService { .. }
         | RingCommand::SetKeepOnRestart { .. }
+        | RingCommand::SetLoss { .. }
         | RingCommand::Change { .. }
         | RingCommand::ChangeBySteps { .. }
         | RingCommand::Convert { .. }

@@ -46,8 +46,7 @@ fn pin(node: &str, slots: Vec<v1::SlotSpan>, owner: bool) -> v1::PinRequest {
         node: node.to_owned(),
         slots,
         owner,
-        accept: false,
-        expected_layout_epoch: None,
+        ..Default::default()
     }
 }
 
@@ -58,8 +57,7 @@ fn replication(rf: u32, w: u32, r: u32) -> v1::SetReplicationRequest {
         rf,
         w,
         r,
-        accept: false,
-        expected_layout_epoch: None,
+        ..Default::default()
     }
 }
 
@@ -101,12 +99,11 @@ async fn operator_changes_to_a_running_ring_take_effect_or_are_rejected_with_a_r
     let answer = within("drain", admin.drain_node(drain.clone())).await;
     refused(answer, "Pinned", Code::FailedPrecondition);
     let unpin = v1::UnpinRequest {
-        accept: false,
         request_id: fresh_id(),
         ring: "r".to_owned(),
         node: "d".to_owned(),
-        slots: Vec::new(),
-        expected_layout_epoch: None,
+        all: true,
+        ..Default::default()
     };
     let unpinned = within("unpin", admin.unpin_ranges(unpin)).await;
     assert!(done(&cluster, unpinned).await.pins.is_empty());
@@ -158,7 +155,7 @@ async fn operator_changes_to_a_running_ring_take_effect_or_are_rejected_with_a_r
         request_id: fresh_id(),
         ring: "r".to_owned(),
         node: "d".to_owned(),
-        weight: 4,
+        weight: Some(4),
         ..v1::SetWeightRequest::default()
     };
     let heavier = within("weight", admin.set_weight(weight)).await;

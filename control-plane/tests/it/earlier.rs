@@ -68,7 +68,7 @@ async fn a_second_operator_is_told_which_change_or_maintenance_they_override() {
         request_id: fresh_id(),
         ring: "r".to_owned(),
         node: "a".to_owned(),
-        weight,
+        weight: Some(weight),
         ..v1::SetWeightRequest::default()
     };
     let first = admin.set_weight(weight(200)).await.unwrap().into_inner();

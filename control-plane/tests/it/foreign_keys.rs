@@ -36,7 +36,7 @@ async fn create_cache(cluster: &Cluster) {
         kind: "cache".to_owned(),
         rf: 1,
         warm_up: Some(v1::WarmUp {
-            limit_ms: 60_000,
+            limit_ms: Some(60_000),
             hit_ratio_permille: 0,
         }),
         accept: true,
@@ -152,7 +152,7 @@ async fn a_count_from_before_the_bootstrap_holds_back_no_change() {
     let request = v1::SetWeightRequest {
         ring: "r".to_owned(),
         node: "a".to_owned(),
-        weight: 200,
+        weight: Some(200),
         ..Default::default()
     };
     within("weight", admin.set_weight(request)).await.unwrap();
@@ -193,11 +193,9 @@ async fn turning_on_automatic_removal_of_only_replicas_needs_consent() {
         accept,
         ..Default::default()
     };
-    // Before the bootstrap, there is nothing to lose.
-    for after_ms in [Some(5_000), None] {
-        let set = admin.set_auto_remove(remove(after_ms, false));
-        within("auto-remove", set).await.unwrap();
-    }
+    let set = admin.set_auto_remove(remove(Some(5_000), false));
+    let refused = within("auto-remove", set).await.unwrap_err();
+    assert_eq!(cause(&refused).0, "RemovalLosesState");
     let _a = start(&cluster, "a", load(5, 0)).await;
     let founded = within("bootstrap", admin.found_ring(found(&["a"]))).await;
     founded.unwrap();
@@ -258,6 +256,84 @@ async fn a_change_whose_target_lacks_memory_needs_consent() {
     };
     let joined = within("join", admin.join_node(accepted)).await.unwrap();
     assert!(joined.get_ref().notes.concat().contains("b has 100 B"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_with_two_risks_needs_both_names() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    cluster.init().await;
+    create_cache(&cluster).await;
+    let mut admin = cluster.admin(1);
+    let _a = start(&cluster, "a", load(10_000, 0)).await;
+    let small = v1::Load {
+        memory_room_bytes: Some(100),
+        ..load(1, 1)
+    };
+    let _b = start(&cluster, "b", small).await;
+    let founded = within("bootstrap", admin.found_ring(found(&["a"]))).await;
+    founded.unwrap();
+    let request = |accept, names: &[&str]| v1::JoinNodeRequest {
+        accept,
+        accept_risks: names.iter().map(ToString::to_string).collect(),
+        ..join("b")
+    };
+    for (accept, names, expected) in [
+        (false, &[][..], "ForeignKeys"),
+        (true, &[], "ForeignKeys"),
+        (false, &["dropped-keys"], "ForeignKeys"),
+        (true, &["foreign-keys"], "NotEnoughMemory"),
+    ] {
+        let refused = within("join", admin.join_node(request(accept, names))).await;
+        let refused = refused.unwrap_err();
+        assert_eq!(cause(&refused).0, expected);
+        assert!(refused.message().contains("b has 100 B"), "{refused}");
+        let metadata = annulus_proto::grpc::error_metadata(&refused);
+        assert_eq!(metadata["risks"], "foreign-keys,dropped-keys");
+    }
+    let unknown = within("join", admin.join_node(request(false, &["all"]))).await;
+    assert_eq!(cause(&unknown.unwrap_err()).0, "BadField");
+    let both = request(false, &["foreign-keys", "dropped-keys"]);
+    within("join", admin.join_node(both)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lowering_rf_to_one_or_weakening_the_quorums_needs_consent() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    cluster.init().await;
+    let mut admin = cluster.admin(1);
+    let request = v1::CreateRingRequest {
+        rf: 2,
+        w: 2,
+        r: 1,
+        safety_window_ms: Some(60_000),
+        ..create("r")
+    };
+    within("create", admin.create_ring(request)).await.unwrap();
+    let _a = start(&cluster, "a", load(0, 0)).await;
+    let _b = start(&cluster, "b", load(0, 0)).await;
+    let one_zone = v1::FoundRingRequest {
+        accept: true,
+        ..found(&["a", "b"])
+    };
+    let founded = within("bootstrap", admin.found_ring(one_zone)).await;
+    assert_eq!(founded.unwrap().get_ref().accepted_risks, ["fewer-zones"]);
+    let set = |rf, accept| v1::SetReplicationRequest {
+        ring: "r".to_owned(),
+        rf,
+        w: 1,
+        r: rf,
+        accept,
+        ..Default::default()
+    };
+    for rf in [2, 1] {
+        let refused = within("replication", admin.set_replication(set(rf, false))).await;
+        assert_eq!(cause(&refused.unwrap_err()).0, "WeakensReplication");
+    }
+    let lowered = within("replication", admin.set_replication(set(1, true))).await;
+    assert_eq!(
+        lowered.unwrap().get_ref().accepted_risks,
+        ["fewer-replicas"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

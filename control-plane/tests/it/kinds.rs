@@ -72,7 +72,7 @@ fn creation(ring: &str, mode: Mode, rf: u8, operation: Operation) -> v1::CreateR
     );
     if operation == Operation::WarmUp {
         create.warm_up = Some(v1::WarmUp {
-            limit_ms: 60_000,
+            limit_ms: Some(60_000),
             hit_ratio_permille: 0,
         });
     }
@@ -212,7 +212,12 @@ async fn attempt(
             admin.replace_node(rebuild).await
         }
         Operation::SelfService => {
-            let allow = request!(ring, SetSelfServiceRequest { allowed: true });
+            let allow = request!(
+                ring,
+                SetSelfServiceRequest {
+                    allowed: Some(true)
+                }
+            );
             admin.set_self_service(allow).await
         }
     };

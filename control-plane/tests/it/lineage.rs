@@ -99,6 +99,45 @@ async fn recovery_accepts_nodes_that_saw_a_restore_dated_in_the_future() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn adopting_keeps_the_revocations_that_only_a_node_has_saved() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    let cluster_id = Some(cluster.init().await);
+    cluster.create(1).await;
+    let saved = |identity: &str| v1::Lineage {
+        cluster_id: cluster_id.clone(),
+        history: 5,
+        revocations: Some(v1::Revocations {
+            identities: vec![identity.to_owned()],
+            history: 0,
+            version: 1,
+        }),
+        ..Default::default()
+    };
+    assert_eq!(refusal(&cluster, saved("nonsense")).await.recovery, None);
+    let refused = refusal(&cluster, saved("client/former")).await;
+    assert_eq!(refused.name, "Recovering");
+
+    let mut admin = cluster.admin(1);
+    let review = v1::GetRecoveryRequest {
+        ring: "r".to_owned(),
+    };
+    let review = admin.get_recovery(review).await.unwrap().into_inner();
+    let line = "revocations that only the nodes have saved: client/former".to_owned();
+    assert!(review.differences.contains(&line), "{review:?}");
+    let adopt = v1::AdoptRingRequest {
+        request_id: fresh_id(),
+        ring: "r".to_owned(),
+        ..Default::default()
+    };
+    admin.adopt_ring(adopt).await.unwrap();
+
+    let listed = admin.list_revoked(v1::ListRevokedRequest::default()).await;
+    let revoked = listed.unwrap().into_inner().revoked;
+    assert_eq!(revoked.len(), 1);
+    assert_eq!(revoked[0].identity, "client/former");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_of_another_cluster_that_connects_during_initialization_changes_nothing() {
     let cluster = Cluster::start(1, |_| {}).await;
     let foreign = v1::Hello {

@@ -32,7 +32,7 @@ fn join_of(node: &str) -> v1::PlannedChange {
 fn weight_of(node: &str, weight: u32) -> v1::PlannedChange {
     planned(Change::Weight(v1::PlannedWeight {
         node: node.to_owned(),
-        weight,
+        weight: Some(weight),
     }))
 }
 

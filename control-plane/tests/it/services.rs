@@ -19,7 +19,7 @@ async fn service_addresses_are_validated_and_published_and_a_join_without_warm_u
         ..Default::default()
     };
     let ring = within("get", admin.get_ring(get)).await.unwrap();
-    assert_eq!(ring.get_ref().warm_up.unwrap().limit_ms, 86_400_000);
+    assert_eq!(ring.get_ref().warm_up.unwrap().limit_ms(), 86_400_000);
     let off = v1::SetWarmUpRequest {
         request_id: fresh_id(),
         ring: "r".to_owned(),

@@ -22,7 +22,7 @@ impl Ops {
         let create = v1::CreateRingRequest {
             ring: self.ring.clone(),
             external: true,
-            hash_tags: true,
+            hash_tags: Some(true),
             slot_bits: 8,
             rf: 1,
             ..Default::default()

@@ -863,8 +863,8 @@ pub struct PlannedDrain {
 pub struct PlannedWeight {
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "2")]
-    pub weight: u32,
+    #[prost(uint32, optional, tag = "2")]
+    pub weight: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PlannedReplace {
@@ -940,6 +940,9 @@ pub struct PlannedUnpin {
     /// Empty: every slot that is pinned to the node.
     #[prost(message, repeated, tag = "2")]
     pub slots: ::prost::alloc::vec::Vec<SlotSpan>,
+    /// As in UnpinRequest.
+    #[prost(bool, tag = "3")]
+    pub all: bool,
 }
 /// The operator's confirmations for the forced removal of a dead member.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -985,9 +988,11 @@ pub struct PlanRequest {
     /// Commit even if a node seems to lack the disk space. Its copies then pause at its reserve.
     #[prost(bool, tag = "4")]
     pub ignore_space: bool,
-    /// Accept that the stores of new members delete keys that the ring did not write.
+    /// As in JoinNodeRequest.
     #[prost(bool, tag = "5")]
     pub accept: bool,
+    #[prost(string, repeated, tag = "15")]
+    pub accept_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListPlansRequest {
@@ -1649,8 +1654,8 @@ pub struct SetAvailabilityRequest {
     pub ring: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub node: ::prost::alloc::string::String,
-    #[prost(bool, tag = "4")]
-    pub down: bool,
+    #[prost(bool, optional, tag = "4")]
+    pub down: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SetOwnerRequest {
@@ -3962,8 +3967,8 @@ pub struct CreateRingRequest {
     #[prost(uint32, optional, tag = "35")]
     pub tokens: ::core::option::Option<u32>,
     /// Hash only the {hash tag} of keys that have one. Never changes.
-    #[prost(bool, tag = "36")]
-    pub hash_tags: bool,
+    #[prost(bool, optional, tag = "36")]
+    pub hash_tags: ::core::option::Option<bool>,
     /// A cache ring with rf 1 on which at most one sidecar's service serves a slot, and moves lose nothing. By
     /// default it has a warm-up of 10 minutes and a soak of 10 s.
     #[prost(bool, tag = "37")]
@@ -3979,8 +3984,8 @@ pub struct CreateRingRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WarmUp {
     /// The time limit, in ms of ring time.
-    #[prost(uint64, tag = "1")]
-    pub limit_ms: u64,
+    #[prost(uint64, optional, tag = "1")]
+    pub limit_ms: ::core::option::Option<u64>,
     /// The hits per 1,000 lookups that end the warm-up early, 1 to 1,000. 0 = never end early.
     #[prost(uint32, tag = "2")]
     pub hit_ratio_permille: u32,
@@ -4008,10 +4013,11 @@ pub struct FoundRingRequest {
     /// The initial members. Empty = every node whose join was requested before the bootstrap.
     #[prost(string, repeated, tag = "3")]
     pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Accept fewer nodes than rf, or too few zones to spread the replicas. Also accept, for several initial
-    /// members and for queued joins, that their stores delete keys that the ring did not write.
+    /// As in JoinNodeRequest.
     #[prost(bool, tag = "4")]
     pub accept: bool,
+    #[prost(string, repeated, tag = "15")]
+    pub accept_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// External rings: import this assignment instead of computing one. Its nodes are initial members too. Without
     /// a map, nodes or requested joins, every declared node is one.
     #[prost(message, optional, tag = "5")]
@@ -4033,14 +4039,17 @@ pub struct JoinNodeRequest {
     /// The request fails with StaleLayout if the ring's layout epoch differs.
     #[prost(uint64, optional, tag = "6")]
     pub expected_layout_epoch: ::core::option::Option<u64>,
-    /// Accept that the node gets a replica of every slot, as the first node of a new zone may, and that its
-    /// store deletes keys that the ring did not write.
+    /// Accept the request's risk, if it has only one. If it has none, accept "dropped-keys", which a move can also
+    /// find while it runs. A refusal lists several risks in its metadata, as `risks`.
     #[prost(bool, tag = "7")]
     pub accept: bool,
-    /// Cache rings: `accept` covers only the placement, so the join neither deletes the node's keys nor drops
-    /// unreadable ones.
+    /// With `accept`: accept only "every-slot".
     #[prost(bool, tag = "8")]
     pub keep_keys: bool,
+    /// Accept these risks, and no others: "every-slot", "fewer-zones", "fewer-replicas", "weak-quorums",
+    /// "foreign-keys", "dropped-keys" or "empties-cache". Overrides `accept`.
+    #[prost(string, repeated, tag = "15")]
+    pub accept_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainNodeRequest {
@@ -4059,10 +4068,11 @@ pub struct DrainNodeRequest {
     /// after a restart, and on an exclusive ring its drain goes before other changes.
     #[prost(bool, tag = "6")]
     pub on_exit: bool,
-    /// Cache rings: drop or evict the keys that cannot be copied, as to a full server. Without this, the change
-    /// is refused or aborted. `accept` also has this effect in every other request for a change.
+    /// As in JoinNodeRequest.
     #[prost(bool, tag = "7")]
     pub accept: bool,
+    #[prost(string, repeated, tag = "15")]
+    pub accept_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReplaceNodeRequest {
@@ -4079,9 +4089,11 @@ pub struct ReplaceNodeRequest {
     /// Set if the replaced node is dead and must be forcibly removed.
     #[prost(message, optional, tag = "6")]
     pub burial: ::core::option::Option<Burial>,
-    /// Accept that the replacement's store deletes keys that the ring did not write.
+    /// As in JoinNodeRequest.
     #[prost(bool, tag = "7")]
     pub accept: bool,
+    #[prost(string, repeated, tag = "15")]
+    pub accept_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RemoveNodeRequest {
@@ -4095,10 +4107,11 @@ pub struct RemoveNodeRequest {
     pub burial: ::core::option::Option<Burial>,
     #[prost(uint64, optional, tag = "5")]
     pub expected_layout_epoch: ::core::option::Option<u64>,
-    /// Accept that replicas will span fewer zones, if the node is the last of its zone.
-    /// Also accept that a cache's members delete keys which they hold but do not serve.
+    /// As in JoinNodeRequest.
     #[prost(bool, tag = "6")]
     pub accept: bool,
+    #[prost(string, repeated, tag = "15")]
+    pub accept_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetWeightRequest {
@@ -4108,16 +4121,18 @@ pub struct SetWeightRequest {
     pub ring: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub node: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "4")]
-    pub weight: u32,
+    #[prost(uint32, optional, tag = "4")]
+    pub weight: ::core::option::Option<u32>,
     #[prost(uint64, optional, tag = "5")]
     pub expected_layout_epoch: ::core::option::Option<u64>,
     /// As in DrainNodeRequest.
     #[prost(uint32, optional, tag = "6")]
     pub steps: ::core::option::Option<u32>,
-    /// As in DrainNodeRequest.
+    /// As in JoinNodeRequest.
     #[prost(bool, tag = "7")]
     pub accept: bool,
+    #[prost(string, repeated, tag = "15")]
+    pub accept_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetZoneRequest {
@@ -4129,9 +4144,11 @@ pub struct SetZoneRequest {
     pub node: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub zone: ::prost::alloc::string::String,
-    /// Accept that the node gets a replica of every slot.
+    /// As in JoinNodeRequest.
     #[prost(bool, tag = "5")]
     pub accept: bool,
+    #[prost(string, repeated, tag = "15")]
+    pub accept_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(uint64, optional, tag = "6")]
     pub expected_layout_epoch: ::core::option::Option<u64>,
 }
@@ -4143,9 +4160,11 @@ pub struct DrainZoneRequest {
     pub ring: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub zone: ::prost::alloc::string::String,
-    /// Accept that replica sets will span fewer zones.
+    /// As in JoinNodeRequest.
     #[prost(bool, tag = "4")]
     pub accept: bool,
+    #[prost(string, repeated, tag = "15")]
+    pub accept_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(uint64, optional, tag = "5")]
     pub expected_layout_epoch: ::core::option::Option<u64>,
 }
@@ -4161,9 +4180,11 @@ pub struct SetReplicationRequest {
     pub w: u32,
     #[prost(uint32, tag = "5")]
     pub r: u32,
-    /// Allow unsafe quorums (w + r <= rf or w <= rf/2), which can lose writes or miss them in reads.
+    /// As in JoinNodeRequest.
     #[prost(bool, tag = "6")]
     pub accept: bool,
+    #[prost(string, repeated, tag = "15")]
+    pub accept_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(uint64, optional, tag = "7")]
     pub expected_layout_epoch: ::core::option::Option<u64>,
 }
@@ -4193,9 +4214,11 @@ pub struct ConvertRequest {
     /// Double the slots or change the layout even if a node seems to lack the disk space for the moves.
     #[prost(bool, tag = "9")]
     pub ignore_space: bool,
-    /// As in DrainNodeRequest. A cache's new hash needs it, because that deletes every entry.
+    /// As in JoinNodeRequest.
     #[prost(bool, tag = "10")]
     pub accept: bool,
+    #[prost(string, repeated, tag = "15")]
+    pub accept_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PinRequest {
@@ -4213,9 +4236,11 @@ pub struct PinRequest {
     pub owner: bool,
     #[prost(uint64, optional, tag = "6")]
     pub expected_layout_epoch: ::core::option::Option<u64>,
-    /// As in DrainNodeRequest.
+    /// As in JoinNodeRequest.
     #[prost(bool, tag = "7")]
     pub accept: bool,
+    #[prost(string, repeated, tag = "15")]
+    pub accept_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UnpinRequest {
@@ -4230,9 +4255,14 @@ pub struct UnpinRequest {
     pub slots: ::prost::alloc::vec::Vec<SlotSpan>,
     #[prost(uint64, optional, tag = "5")]
     pub expected_layout_epoch: ::core::option::Option<u64>,
-    /// As in DrainNodeRequest.
+    /// As in JoinNodeRequest.
     #[prost(bool, tag = "6")]
     pub accept: bool,
+    #[prost(string, repeated, tag = "15")]
+    pub accept_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// States that `slots` is empty on purpose. JSON needs either this, or `"slots": \[\]`.
+    #[prost(bool, tag = "7")]
+    pub all: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MaintainRequest {
@@ -4414,7 +4444,7 @@ pub struct AutoRemoveRequest {
     /// States that `after_ms` is absent on purpose. Required then in JSON.
     #[prost(bool, tag = "4")]
     pub never: bool,
-    /// Accepts that a removal loses the state of a bootstrapped cache or exclusive ring with one replica.
+    /// Accepts that a removal loses the state of a cache or exclusive ring with one replica.
     #[prost(bool, tag = "5")]
     pub accept: bool,
 }
@@ -4424,8 +4454,8 @@ pub struct SetSelfServiceRequest {
     pub request_id: ::prost::bytes::Bytes,
     #[prost(string, tag = "2")]
     pub ring: ::prost::alloc::string::String,
-    #[prost(bool, tag = "3")]
-    pub allowed: bool,
+    #[prost(bool, optional, tag = "3")]
+    pub allowed: ::core::option::Option<bool>,
 }
 /// Slots of an exclusive ring that started without their state.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4491,6 +4521,9 @@ pub struct MutationResponse {
     /// All changes that a committed plan created; `change_id` is the first.
     #[prost(uint64, repeated, tag = "5")]
     pub change_ids: ::prost::alloc::vec::Vec<u64>,
+    /// The risks that the servers found and the request accepted.
+    #[prost(string, repeated, tag = "6")]
+    pub accepted_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListRingsRequest {
@@ -4734,7 +4767,8 @@ pub struct Adoption {
     pub watchers: u32,
     #[prost(uint32, tag = "3")]
     pub adopted: u32,
-    /// Time from publication on this server until 50, 99 and 100% had applied it. Absent = not yet.
+    /// Time until 50, 99 and 100% had applied it, from its publication on this server, or from a watcher's
+    /// connection if that was later. Absent = not yet.
     #[prost(uint64, optional, tag = "4")]
     pub after_50_ms: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "5")]
@@ -4852,6 +4886,12 @@ pub struct NodeStatus {
     /// Present while the node has retained replicas in their grace period: the time until the last of those periods ends.
     #[prost(uint64, optional, tag = "22")]
     pub grace_left_ms: ::core::option::Option<u64>,
+    /// External rings: whether a mover has connected to the member's store in the last minute. Leader only.
+    #[prost(bool, optional, tag = "23")]
+    pub store_reached: ::core::option::Option<bool>,
+    /// External rings: the member's first activation is not done, so its store may serve nothing.
+    #[prost(bool, tag = "24")]
+    pub unactivated: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WaveStatus {
@@ -10849,6 +10889,9 @@ pub struct Lineage {
     pub view: ::core::option::Option<::prost::alloc::boxed::Box<View>>,
     #[prost(bool, tag = "9")]
     pub has_safety_window: bool,
+    /// The list that the node enforces. A recovery keeps those that the servers lack.
+    #[prost(message, optional, tag = "10")]
+    pub revocations: ::core::option::Option<Revocations>,
 }
 /// Identifies a server. An agent checks it before it obeys the message.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -11068,6 +11111,9 @@ pub struct ReplicaGaps {
     /// It has evicted keys, which may be of any slot.
     #[prost(bool, tag = "6")]
     pub has_evicted: bool,
+    /// The size at which it evicts keys; 2^64 - 1 without a limit, and 0 if unknown.
+    #[prost(uint64, tag = "7")]
+    pub memory_limit_bytes: u64,
 }
 /// A restart or purge of a cache node's store.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

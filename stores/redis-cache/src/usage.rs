@@ -36,20 +36,21 @@ impl Server {
                 info.get("used_memory_dataset").filter(|_| is_dedicated),
                 requests.filter(|_| is_dedicated),
             );
-            usage.memory_room_bytes = memory_room(&info);
+            usage.memory_room_bytes = match usage.keys {
+                // A copy's size is estimated with a part of its source's overhead, so an equal server must not lack that.
+                Some(0) if evicts(&info) && is_dedicated => memory_limit(&info),
+                _ => memory_room(&info),
+            };
             Ok((usage, requests))
         })
     }
 }
 
-/// The bytes that `lua/transfer.lua` can restore without a skip or an eviction. `None` without a limit.
+/// The bytes that `lua/transfer.lua` can restore without a skip or an eviction, if the entries have a TTL.
+/// `None` without a limit.
 fn memory_room(info: &InfoDict) -> Option<u64> {
-    let limit = info.get::<u64>("maxmemory").filter(|limit| *limit > 0)?;
-    let ceiling = if evicts_any(info) {
-        limit
-    } else {
-        limit / 10 * 9
-    };
+    let limit = memory_limit(info)?;
+    let ceiling = if evicts(info) { limit } else { limit / 10 * 9 };
     let uncounted = info.get("mem_not_counted_for_evict").unwrap_or(0);
     let used = info.get::<u64>("used_memory")?.saturating_sub(uncounted);
     Some(ceiling.saturating_sub(used))
@@ -58,6 +59,15 @@ fn memory_room(info: &InfoDict) -> Option<u64> {
 /// Whether the server may evict any key, and is at its limit although it has none.
 pub(crate) fn is_starved(info: &InfoDict) -> bool {
     evicts_any(info) && memory_room(info) == Some(0) && !info.keys().any(|name| is_database(name))
+}
+
+fn memory_limit(info: &InfoDict) -> Option<u64> {
+    info.get::<u64>("maxmemory").filter(|limit| *limit > 0)
+}
+
+fn evicts(info: &InfoDict) -> bool {
+    let policy = info.get::<String>("maxmemory_policy");
+    policy.is_some_and(|policy| policy != "noeviction")
 }
 
 fn evicts_any(info: &InfoDict) -> bool {

@@ -201,7 +201,7 @@ impl Admin {
                     request_id,
                     ring,
                     node,
-                    weight,
+                    weight: Some(weight),
                     ..v1::SetWeightRequest::default()
                 };
                 self.client.set_weight(request).await

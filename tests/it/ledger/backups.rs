@@ -1,12 +1,14 @@
 //! Restoring tags after an accepted loss.
 
+use std::fs;
+
 use annulus_ledger::client::Ledger;
 use annulus_tests::{
-    cluster::{CHANGE_TIMEOUT, Setup},
+    cluster::{CHANGE_TIMEOUT, Cluster, Setup},
     wait::until,
 };
 
-use super::{NODES, RING, deposit, run, start, until_check};
+use super::{NODE, NODES, RING, deposit, run, start, until_check};
 
 const TORN: &str = "part of a transaction";
 
@@ -92,4 +94,33 @@ async fn an_accepted_loss_is_reported_and_only_the_chosen_tags_are_restored() {
     let _ = run(&cluster, replace)
         .await
         .refused(&["LossReported", "clear-damage ledger n1"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts a cluster"]
+async fn accepting_the_loss_of_a_slots_only_replica_is_reported() {
+    let mut cluster = Cluster::start(crate::BINARY).await;
+    cluster.set_node_program(NODE.as_ref());
+    let create = "ring create ledger --hash-tags --slot-bits 2 --rf 1";
+    let _ = run(&cluster, create).await.done();
+    cluster.bootstrap(RING, &NODES[..2]).await;
+    let node = cluster.nodes.get_mut("n1").unwrap();
+    node.process.kill().await;
+    for entry in fs::read_dir(&node.data_dir).unwrap().map(Result::unwrap) {
+        match entry.path() {
+            path if path.ends_with("agent") => {}
+            path if path.is_dir() => fs::remove_dir_all(path).unwrap(),
+            path => fs::remove_file(path).unwrap(),
+        }
+    }
+    node.process.start();
+    until(CHANGE_TIMEOUT, "the node to accept", || async {
+        let ran = run(&cluster, "node accept-old-data ledger n1").await;
+        (ran.stdout.contains("accepted").then_some(())).ok_or_else(|| format!("{ran:?}"))
+    })
+    .await;
+    until_check(&cluster, "an operator accepted a loss", true).await;
+
+    cluster.nodes.get_mut("n1").unwrap().process.kill().await;
+    until_check(&cluster, "as it last reported", true).await;
 }

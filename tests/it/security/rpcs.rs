@@ -104,6 +104,11 @@ fn encode(message: &DescriptorProto, ring: &str, node: &str) -> Vec<u8> {
                 encoding::uint32::encode(tag, &99, &mut bytes);
                 continue;
             }
+            // JSON must state these, and a printer leaves them out unless they are set.
+            ("down" | "allowed" | "hash_tags" | "weight", Type::Bool | Type::Uint32) => {
+                encoding::uint32::encode(tag, &0, &mut bytes);
+                continue;
+            }
             ("release" | "never" | "off", Type::Bool) => {
                 encoding::bool::encode(tag, &true, &mut bytes);
                 continue;

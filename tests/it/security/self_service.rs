@@ -74,7 +74,7 @@ async fn a_node_joins_and_drains_only_itself_and_only_if_its_ring_allows_it() {
             let allow = v1::SetSelfServiceRequest {
                 request_id: request_id(),
                 ring: ring(),
-                allowed: true,
+                allowed: Some(true),
             };
             let mut foreign = as_node("node/n1?ring=other");
             let never = [

@@ -317,7 +317,7 @@ impl Operator {
             slot_bits: SLOT_BITS,
             kind: kind.to_owned(),
             layout: layouts.initial.name().to_owned(),
-            hash_tags: layouts.has_tags,
+            hash_tags: Some(layouts.has_tags),
             rf,
             w: quorum,
             r: quorum,
@@ -327,7 +327,7 @@ impl Operator {
             soak_ms: Some(200),
             grace_ms: Some(400),
             warm_up: layouts.is_cache().then_some(v1::WarmUp {
-                limit_ms: if layouts.warms_up { 2_000 } else { 0 },
+                limit_ms: Some(if layouts.warms_up { 2_000 } else { 0 }),
                 hit_ratio_permille: 0,
             }),
             ..v1::CreateRingRequest::default()

@@ -120,7 +120,7 @@ async fn operate(config: AdminConfig, ring: String, warm_up_ms: u64) -> turmoil:
         w: 1,
         r: 1,
         warm_up: Some(v1::WarmUp {
-            limit_ms: warm_up_ms,
+            limit_ms: Some(warm_up_ms),
             hit_ratio_permille: 0,
         }),
         ..Default::default()

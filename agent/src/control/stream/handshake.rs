@@ -126,6 +126,7 @@ impl ControlStream {
                 .into_keys()
                 .chain(horizon)
                 .fold(known.waves_over, u64::max),
+            revocations: config.dial.revocations().borrow().clone(),
             last_session: sessions.max().map_or(0, |session| session.0),
             ..self.inbox.lineage(std::mem::take(&mut self.send_view))
         };

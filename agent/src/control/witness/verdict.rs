@@ -146,7 +146,8 @@ pub(crate) async fn accept_old_data(shared: &Arc<Shared>) -> Result<bool, String
     let owned = trust.old_slots(view).filter(|slot| view.owns(*slot));
     let stays =
         Vec::from_iter(owned.filter(|slot| view.confirmations(*slot) > 1 && !is_last(*slot)));
-    shared.note_accepted_loss(view, trust.old_slots(view));
+    let lost = trust.old_slots(view).chain(missing.iter().copied());
+    shared.note_accepted_loss(view, lost);
     if !missing.is_empty() {
         let opened = shared.store.call(move |store| store.open_live(&missing));
         (opened.await).map_err(|error| format!("cannot open the missing replicas: {error}"))?;

@@ -5,7 +5,10 @@ use std::fmt::Display;
 use annulus_membership::{
     LIVENESS_MS, Liveness, MIN_AUTO_REMOVE_MS, MIN_REASSIGN_MS, Mode as RingMode, Operation,
 };
-use annulus_proto::v1::{self, ProjectedMember, planned_change::Change};
+use annulus_proto::{
+    risk::Risk,
+    v1::{self, ProjectedMember, planned_change::Change},
+};
 use annulus_ring::{
     NodeId, Replication, ReplicationError, RingKind, Strategy, strategy::DEFAULT_TOKENS,
 };
@@ -21,7 +24,10 @@ use crate::{
         ring::{REMOVAL_LOSES_STATE, create::EXCLUSIVE_WINDOW_MS},
     },
     exit::{Failure, Result},
-    input::balance::{DEFAULT_ROUND_MS, Measure, Mode},
+    input::{
+        accept::Found,
+        balance::{DEFAULT_ROUND_MS, Measure, Mode},
+    },
     output::{
         labels::labels,
         render::{commas, or_dash},
@@ -57,9 +63,7 @@ pub struct Difference {
     /// The members that lose all their slots. Each needs `--allow-drain`.
     pub vacated: Vec<String>,
     /// The consequences that need `--accept`.
-    pub risks: Vec<String>,
-    /// Set if the file turns on automatic removal where that loses state. It is a risk once the ring is bootstrapped.
-    pub removal_loss: Option<String>,
+    pub risks: Found,
 }
 
 /// The settings that change at once, without a transition.
@@ -152,7 +156,17 @@ impl Difference {
         let count = members.len();
         if (1..usize::from(rf)).contains(&count) {
             let risk = format!("the ring would start with {count} node(s) for rf {rf}");
-            self.risks.push(risk);
+            self.risks.add(Risk::FewerReplicas, [risk]);
+        }
+    }
+
+    fn check_removal(&mut self, file: &RingFile, found: &RingFile, rf: u8) {
+        let is_on = |limit: Option<Limit>| limit.is_some_and(|limit| limit.0.is_some());
+        let turns_on = is_on(file.auto_remove) && !is_on(found.auto_remove);
+        if turns_on && found.mode().kind() == RingKind::Cache && rf == 1 {
+            let loss =
+                format!("auto_remove removes dead nodes without asking; {REMOVAL_LOSES_STATE}");
+            self.risks.add(Risk::AutoRemove, [loss]);
         }
     }
 
@@ -163,7 +177,7 @@ impl Difference {
                 return Err(Failure::usage(error, CORRECT_FILE));
             }
             Err(ReplicationError::NoMajority { .. }) if has_window => {}
-            Err(error) => self.risks.push(error.to_string()),
+            Err(error) => self.risks.add(Risk::WeakQuorums, [error.to_string()]),
             Ok(()) => {}
         }
         Ok(())
@@ -357,7 +371,7 @@ pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest,
     difference.check_quorums(replication, file.safety_window)?;
     if !file.mode().capabilities().protects_writes {
         // A new cache may have weak quorums.
-        difference.risks.clear();
+        difference.risks = Found::default();
     }
     difference.bootstrap_with(file.listed(), replication.rf);
     let created = RingFile {
@@ -370,6 +384,7 @@ pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest,
         ..file.clone()
     };
     difference.compare_times(file, &created)?;
+    difference.check_removal(file, &created, replication.rf);
     difference.compare_self_service(file, None);
     difference.compare_balance(file, &created, layout, replication.rf)?;
     let hit_ratio_permille = file.hit_ratio.unwrap_or(0);
@@ -386,7 +401,7 @@ pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest,
         r: replication.r.into(),
         hash: file.hash.clone().unwrap_or_default(),
         seed: file.seed.unwrap_or_default().0,
-        hash_tags: file.hash_tags.unwrap_or(false),
+        hash_tags: Some(file.hash_tags.unwrap_or(false)),
         soak_ms: file.soak.map(|time| time.0),
         grace_ms: file.grace.map(|time| time.0),
         accept,
@@ -395,7 +410,7 @@ pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest,
         external,
         recover: false,
         warm_up: warm_up.map(|limit_ms| v1::WarmUp {
-            limit_ms,
+            limit_ms: Some(limit_ms),
             hit_ratio_permille,
         }),
         serve_when_isolated: file.stop_when_isolated.map(|stops| !stops),
@@ -456,21 +471,15 @@ pub fn compare(file: &RingFile, ring: &Projection, accept: bool) -> Result<Diffe
     difference.changed(Action::Set, "r", Some(from.r), Some(to.r));
     difference.compare_balance(file, &found, name, to.rf)?;
     if to != from {
-        difference.check_quorums(to, found.safety_window)?;
+        // A safety window excuses only the quorums that the ring already has, or was created with.
+        let window = found.safety_window.filter(|_| from.check().is_err());
+        difference.check_quorums(to, window)?;
     }
     if to.rf < from.rf {
         let risk = format!("rf would fall from {} to {}", from.rf, to.rf);
-        difference.risks.push(risk);
+        difference.risks.add(Risk::FewerReplicas, [risk]);
     }
-    let is_on = |limit: Option<Limit>| limit.is_some_and(|limit| limit.0.is_some());
-    let turns_on_removal = is_on(file.auto_remove) && !is_on(found.auto_remove);
-    if turns_on_removal && found.mode().kind() == RingKind::Cache && to.rf == 1 {
-        let loss = format!("auto_remove removes dead nodes without asking; {REMOVAL_LOSES_STATE}");
-        if ring.view.founded {
-            difference.risks.push(loss.clone());
-        }
-        difference.removal_loss = Some(loss);
-    }
+    difference.check_removal(file, &found, to.rf);
     let replication = (to != from).then(|| {
         let [rf, w, r] = [to.rf, to.w, to.r].map(u32::from);
         Change::Replication(v1::PlannedReplication { rf, w, r, accept })
@@ -587,7 +596,9 @@ fn compare_members(
         let joins = existing.is_none() && founded;
         // A single initial member keeps all of its keys.
         if joins || (!founded && members.len() > 1) {
-            difference.risks.extend(ring.deletion(&node));
+            difference
+                .risks
+                .add(Risk::ForeignKeys, ring.deletion(&node));
         }
         if joins {
             difference.add(Action::Join, &node);
@@ -615,7 +626,10 @@ fn compare_members(
                 0 => &mut moves.removing,
                 _ => &mut updates,
             };
-            group.push(Change::Weight(v1::PlannedWeight { node, weight }));
+            group.push(Change::Weight(v1::PlannedWeight {
+                node,
+                weight: Some(weight),
+            }));
         }
         after.push(known);
     }
@@ -642,7 +656,9 @@ fn compare_members(
     let drains = missing.into_iter().rev().cloned();
     (moves.removing).extend(drains.map(|node| Change::Drain(v1::PlannedDrain { node })));
     if founded {
-        difference.risks.extend(ring.overloaded(&after, rf.into()));
+        difference
+            .risks
+            .add(Risk::EverySlot, ring.overloaded(&after, rf.into()));
     }
     Ok(moves)
 }

@@ -252,10 +252,10 @@ impl RingFile {
     pub fn for_new_ring(&self) -> Self {
         let mut file = self.clone();
         if file.redis == Some(true) {
-            file.rf.get_or_insert(1);
+            let rf = *file.rf.get_or_insert(1);
             file.warm_up.get_or_insert(Limit(Some(redis::WARM_UP_MS)));
             file.auto_remove
-                .get_or_insert(Limit(Some(redis::AUTO_REMOVE_MS)));
+                .get_or_insert(Limit((rf > 1).then_some(redis::AUTO_REMOVE_MS)));
         } else if file.mode() == RingMode::Cache {
             file.warm_up
                 .get_or_insert(Limit(Some(annulus_membership::DEFAULT_WARM_UP_MS)));

@@ -95,7 +95,7 @@ pub(super) async fn abort(
         request_id: admin.request_id(),
         ring: name.to_string(),
         change_id: join.id.0,
-        accept: args.accept,
+        accept: args.accept.consent().is_unnamed(),
     };
     let mut response = admin.abort_change(request).await?;
     // The next comparison needs the abort's result, so even `--detach` waits a little for a mover.

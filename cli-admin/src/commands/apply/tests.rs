@@ -85,7 +85,7 @@ fn needs(flags: &str, difference: &Difference) -> String {
     let Command::Apply(args) = Cli::parse_from(line.split_whitespace()).command else {
         panic!("{line}")
     };
-    missing_flags(&args, difference).join(" ")
+    missing_flags(&args, &args.accept.consent(), difference).join(" ")
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn a_printed_ring_file_matches_its_ring() {
             (ring.rf, ring.w, ring.r, ring.soak_ms) = (1, 1, 1, 0);
             ring.serve_when_isolated = false;
             ring.warm_up = Some(v1::WarmUp {
-                limit_ms: 1_500,
+                limit_ms: Some(1_500),
                 hit_ratio_permille: 900,
             });
         },
@@ -164,7 +164,7 @@ fn turning_on_a_removal_that_loses_state_needs_a_confirmation() {
         ("cache", 1, true, 0, "1h", "--accept"),
         ("cache", 1, true, 5_000, "1h", ""),
         ("cache", 1, true, 5_000, "off", ""),
-        ("cache", 1, false, 0, "1h", ""),
+        ("cache", 1, false, 0, "1h", "--accept"),
         ("cache", 2, true, 0, "1h", ""),
         ("durable", 1, true, 0, "1h", ""),
     ] {
@@ -183,10 +183,26 @@ fn turning_on_a_removal_that_loses_state_needs_a_confirmation() {
         assert!(
             found
                 .risks
+                .descriptions()
                 .iter()
                 .all(|risk| risk.contains("lose their state"))
         );
     }
+}
+
+#[test]
+fn two_risks_need_their_names() {
+    let ring = v1::RingStatus {
+        kind: "cache".to_owned(),
+        auto_remove_ms: Some(0),
+        ..status()
+    };
+    let found = difference("rf = 1\nauto_remove = '1h'", "", ring).expect("comparable");
+    let both = "--accept=fewer-replicas,auto-remove";
+    for flags in ["", "--accept", "--accept=auto-remove"] {
+        assert_eq!(needs(flags, &found), both);
+    }
+    assert_eq!(needs(both, &found), "");
 }
 
 #[test]
@@ -197,7 +213,10 @@ fn a_new_cache_has_a_warm_up_unless_its_file_turns_it_off() {
         ("", None),
     ] {
         let (request, _) = creation(&file(settings, ""), false).expect("valid");
-        assert_eq!(request.warm_up.map(|warm_up| warm_up.limit_ms), warm_up_ms);
+        assert_eq!(
+            request.warm_up.map(|warm_up| warm_up.limit_ms()),
+            warm_up_ms
+        );
     }
 }
 
@@ -210,7 +229,8 @@ fn a_new_redis_ring_cannot_promise_to_stop_when_isolated() {
 #[test]
 fn the_redis_key_stands_for_the_settings_that_the_file_omits() {
     for (more, rf, warm_up_ms, removal) in [
-        ("", 1, Some(600_000), Some(Limit(Some(5_000)))),
+        ("", 1, Some(600_000), None),
+        ("rf = 2", 2, Some(600_000), Some(Limit(Some(5_000)))),
         (
             "rf = 2\nwarm_up = 'off'\nauto_remove = 'off'",
             2,
@@ -220,9 +240,9 @@ fn the_redis_key_stands_for_the_settings_that_the_file_omits() {
     ] {
         let file = file(&format!("redis = true\n{more}"), "");
         let (request, found) = creation(&file, false).expect("valid");
-        assert!(request.hash_tags);
+        assert!(request.hash_tags());
         assert_eq!((request.kind.as_str(), request.rf), ("cache", rf));
-        assert_eq!(request.warm_up.map(|it| it.limit_ms), warm_up_ms);
+        assert_eq!(request.warm_up.map(|it| it.limit_ms()), warm_up_ms);
         assert_eq!(found.times.auto_remove, removal);
     }
 }
@@ -236,7 +256,7 @@ fn the_redis_key_changes_no_omitted_setting_of_an_existing_ring() {
     };
     let found = difference("redis = true", "", ring).expect("comparable");
     assert_eq!((found.warm_up, found.times.auto_remove), (None, None));
-    assert!(found.risks.is_empty());
+    assert!(found.risks.risks().is_empty());
 }
 
 #[test]
@@ -244,7 +264,7 @@ fn a_file_changes_a_caches_warm_up() {
     let cache = v1::RingStatus {
         kind: "cache".to_owned(),
         warm_up: Some(v1::WarmUp {
-            limit_ms: 1_000,
+            limit_ms: Some(1_000),
             hit_ratio_permille: 900,
         }),
         ..status()

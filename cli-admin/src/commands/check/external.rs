@@ -120,7 +120,7 @@ pub fn advice(ring: &RingView, code: Code, one: &ConditionView) -> Advice {
     Advice::new(match code {
         Code::OwnerDown => "restore the store or fail it over; Annulus does neither by itself",
         Code::StoreDiverged => {
-            "if the message gives a remedy, follow it; otherwise bring back the store's newest data, \
+            "unless the message names a remedy, bring back the store's newest data, \
              or run `annulus ring recover RING --begin`; see docs/external/operate.md#a-store-contradicts-the-map"
         }
         Code::NoWriteQuorum => {

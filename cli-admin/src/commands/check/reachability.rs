@@ -11,7 +11,7 @@ use super::{
     external::UnreachableOwner,
     is_declared_dead,
     judged::{self, Advice},
-    report::Check,
+    report::{Check, CheckedMember, Reach},
     stopped_node,
 };
 use crate::{
@@ -29,7 +29,6 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> (Check, Vec<Unreachabl
         return (Check::skipped(NAME, "needs a leader"), Vec::new());
     }
     let mut check = Check::new(NAME, "");
-    let (mut members, mut maintained, mut up) = (0, 0, 0);
     let mut probes = Vec::new();
     for ring in current_rings(cluster) {
         if !stale {
@@ -41,28 +40,27 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> (Check, Vec<Unreachabl
             if !node.member || node.state == NodeState::Removed {
                 continue;
             }
-            members += 1;
-            if stale {
-                // Only the leader judges liveness, and no remedy for a node works without it.
-                up += 1;
-                probes.push((ring, node));
-                continue;
+            // Only the leader judges liveness, and no remedy for a node works without it.
+            let reach = if stale {
+                Reach::Unknown
+            } else {
+                reported_reach(ring, node)
+            };
+            if probe && matches!(reach, Reach::Up | Reach::Unknown) {
+                probes.push((ring, node, check.members.len()));
             }
-            if node.maintenance_left_ms.is_some() {
-                maintained += 1;
-            } else if is_up(node) && ring.condition(Code::OwnerUnreachable, &node.node).is_none() {
-                // An owner that no mover reaches is already a finding.
-                up += 1;
-                if probe {
-                    probes.push((ring, node));
-                }
-            }
+            check.members.push(CheckedMember {
+                ring: ring.ring.clone(),
+                node: node.node.clone(),
+                reach,
+            });
         }
     }
     let probes = probes.into_iter();
-    let probes = Vec::from_iter(
-        probes.map(|(ring, node)| async move { (ring, node, connect(&node.endpoint).await) }),
-    );
+    let probes =
+        Vec::from_iter(probes.map(|(ring, node, at)| async move {
+            (ring, node, at, connect(&node.endpoint).await)
+        }));
     let results: Vec<_> = stream::iter(probes)
         .buffered(CONCURRENT_PROBES)
         .collect()
@@ -70,12 +68,13 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> (Check, Vec<Unreachabl
     let answers = results.iter().filter(|(.., result)| result.is_ok());
     let reached = BTreeSet::from_iter(answers.map(|(ring, ..)| ring.ring.clone()));
     let mut owners = Vec::new();
-    for (ring, node, result) in results {
+    for (ring, node, at, result) in results {
+        check.members[at].reach = match result {
+            Err(_) => Reach::Unreachable,
+            Ok(()) if node.unactivated => Reach::Unknown,
+            Ok(()) => Reach::Up,
+        };
         let Err(error) = result else { continue };
-        up -= 1;
-        check
-            .unreachable
-            .push((ring.ring.clone(), node.node.clone()));
         let message = format!(
             "this host cannot connect to {} at {}: {error}",
             node.node, node.endpoint
@@ -106,7 +105,19 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> (Check, Vec<Unreachabl
         };
         check.warn("node_unreachable", Some(&ring.ring), message, remedy);
     }
+    let count = |reach| {
+        check
+            .members
+            .iter()
+            .filter(|one| one.reach == reach)
+            .count()
+    };
+    let [up, maintained, unknown] = [Reach::Up, Reach::Maintenance, Reach::Unknown].map(count);
+    let members = check.members.len();
     check.summary = format!("{up} of {members} members up and reachable");
+    if unknown > 0 {
+        check.summary += &format!(", {unknown} unknown because not probed or not activated");
+    }
     if maintained > 0 {
         check.summary += &format!(", {maintained} in maintenance");
     }
@@ -117,6 +128,21 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> (Check, Vec<Unreachabl
         check.summary += "; external stores are probed only for an open port";
     }
     (check, owners)
+}
+
+/// What the leader knows, before this host's probe.
+fn reported_reach(ring: &RingView, node: &NodeView) -> Reach {
+    if node.maintenance_left_ms.is_some() {
+        Reach::Maintenance
+    } else if !is_up(node) {
+        Reach::Down
+    } else if ring.condition(Code::OwnerUnreachable, &node.node).is_some() {
+        Reach::Unreachable
+    } else if ring.is_external() && (node.unactivated || node.store_reached != Some(true)) {
+        Reach::Unknown
+    } else {
+        Reach::Up
+    }
 }
 
 /// Opens a TCP connection and sends nothing, so that it needs no role on the node.

@@ -74,11 +74,33 @@ pub struct Check {
     /// The server ID to attach to subsequently added findings.
     #[serde(skip)]
     pub server: Option<Wide>,
-    /// The ring and name of each member that failed this host's probe. The findings name only some.
+    /// What this check found of each member. The findings name only some.
     #[serde(skip)]
-    pub unreachable: Vec<(String, String)>,
+    pub members: Vec<CheckedMember>,
     #[serde(skip)]
     findings: Vec<Finding>,
+}
+
+/// A ring's member, as the check of reachability found it.
+#[derive(Clone, Debug, Serialize)]
+pub struct CheckedMember {
+    pub ring: String,
+    pub node: String,
+    pub reach: Reach,
+}
+
+/// Whether a member serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reach {
+    Up,
+    Maintenance,
+    /// The leader does not count it as up.
+    Down,
+    /// The movers or this host cannot connect to it.
+    Unreachable,
+    /// An external store that nobody has probed, or that is not activated.
+    Unknown,
 }
 
 impl Check {
@@ -88,7 +110,7 @@ impl Check {
             status: Status::Ok,
             summary: summary.to_string(),
             server: None,
-            unreachable: Vec::new(),
+            members: Vec::new(),
             findings: Vec::new(),
         }
     }
@@ -173,9 +195,9 @@ pub struct Report {
 }
 
 impl Report {
-    /// The ring and name of each member that failed this host's probe.
-    pub fn unreachable(&self) -> impl Iterator<Item = &(String, String)> {
-        self.checks.iter().flat_map(|check| &check.unreachable)
+    /// What the checks found of each member.
+    pub fn members(&self) -> impl Iterator<Item = &CheckedMember> {
+        self.checks.iter().flat_map(|check| &check.members)
     }
 
     pub(super) fn new(checks: impl Into<Vec<Check>>) -> Self {

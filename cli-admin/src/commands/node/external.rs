@@ -173,7 +173,7 @@ impl NodeName {
             request_id: admin.request_id(),
             ring: self.ring.to_string(),
             node: self.node.to_string(),
-            down,
+            down: Some(down),
         };
         Ok(admin.set_availability(request).await?)
     }

@@ -9,7 +9,10 @@ use std::{
 };
 
 use annulus_client::AdminClient;
-use annulus_proto::v1::{self, MutationResponse, planned_change::Change};
+use annulus_proto::{
+    risk::{Consent, Risk},
+    v1::{self, MutationResponse, planned_change::Change},
+};
 use annulus_ring::{NodeId, RingName, Step};
 use clap::{ArgMatches, Args, FromArgMatches};
 use serde::Serialize;
@@ -26,7 +29,7 @@ use crate::{
         },
     },
     exit::{Failure, Kind, Result},
-    input::Global,
+    input::{Global, accept::Found},
     output::{
         progress,
         render::{self, Render, Wide, commas},
@@ -82,7 +85,7 @@ struct Request<'a> {
     ring: &'a RingName,
     nodes: Vec<NodeId>,
     change: &'a ChangeArgs,
-    accept: bool,
+    consent: Consent,
 }
 
 pub(super) async fn join(global: &Global, admin: &AdminClient, args: &JoinArgs) -> Result {
@@ -91,18 +94,23 @@ pub(super) async fn join(global: &Global, admin: &AdminClient, args: &JoinArgs) 
         ring: &args.ring,
         nodes: distinct(&args.node, &args.more)?,
         change: &args.change,
-        accept: args.accept,
+        consent: args.accept.consent(),
     };
     let ring = Projection::read(admin, &args.ring).await?;
     if ring.view.founded {
-        let derive = |ring: &Projection| {
-            let joins = joins(args, &request.nodes, ring)?;
+        let derive = |ring: &Projection, consent: &mut Consent| {
+            let joins = joins(args, &request.nodes, ring, consent)?;
             Ok(joins.into_iter().map(Change::Join).collect())
         };
         return request.run(global, admin, derive).await;
     }
     request.check_layout(&ring)?;
-    let joins = joins(args, &request.nodes, &ring)?;
+    let mut consent = request.consent.clone();
+    let joins = joins(args, &request.nodes, &ring, &mut consent)?;
+    if !consent.is_unnamed() {
+        // The bootstrap checks the placement.
+        consent = consent.and(Risk::EverySlot);
+    }
     let already = joins.is_empty();
     let mut recorded = MutationResponse {
         epoch: ring.view.epoch.0,
@@ -110,7 +118,7 @@ pub(super) async fn join(global: &Global, admin: &AdminClient, args: &JoinArgs) 
     };
     for join in joins {
         recorded = admin
-            .join_node(join_request(&args.ring, join, args.accept))
+            .join_node(join_request(&args.ring, join, &consent))
             .await?;
     }
     let what = format!("{} is recorded for the bootstrap", request.describe());
@@ -129,9 +137,9 @@ pub(super) async fn drain(global: &Global, admin: &AdminClient, args: &DrainArgs
         ring: &args.ring,
         nodes: distinct(&args.node, &args.more)?,
         change: &args.change,
-        accept: args.accept,
+        consent: args.accept.consent(),
     };
-    let derive = |ring: &Projection| drains(&request.nodes, args.if_needed, ring);
+    let derive = |ring: &Projection, _: &mut Consent| drains(&request.nodes, args.if_needed, ring);
     request.run(global, admin, derive).await
 }
 
@@ -218,7 +226,12 @@ fn distinct(first: &NodeId, more: &[NodeId]) -> Result<Vec<NodeId>> {
 }
 
 /// The joins that are still needed.
-fn joins(args: &JoinArgs, nodes: &[NodeId], ring: &Projection) -> Result<Vec<v1::PlannedJoin>> {
+fn joins(
+    args: &JoinArgs,
+    nodes: &[NodeId],
+    ring: &Projection,
+    consent: &mut Consent,
+) -> Result<Vec<v1::PlannedJoin>> {
     let show = "`annulus node list RING` lists the members and the registered nodes";
     let (mut joins, mut after) = (Vec::new(), ring.next.members.clone());
     for node in nodes {
@@ -254,17 +267,27 @@ fn joins(args: &JoinArgs, nodes: &[NodeId], ring: &Projection) -> Result<Vec<v1:
             return Err(reject("AlreadyMember", what, SKIP_DONE));
         }
     }
-    let mut risks = Vec::from_iter(joins.iter().filter_map(|join| ring.deletion(&join.node)));
-    let reason = if risks.is_empty() {
-        "CarriesAll"
-    } else {
-        "ForeignKeys"
-    };
-    risks.extend(ring.overloaded(&after, ring.next.rf));
-    if ring.view.founded && !args.accept && !risks.is_empty() {
-        let next = "to proceed anyway, retry with --accept";
-        return Err(Failure::rejected(reason, &risks.join("; "), next));
+    if !ring.view.founded {
+        return Ok(joins);
     }
+    let mut found = Found::default();
+    let deletions = joins.iter().filter_map(|join| ring.deletion(&join.node));
+    found.add(Risk::ForeignKeys, deletions);
+    found.add(Risk::EverySlot, ring.overloaded(&after, ring.next.rf));
+    let risks = found.risks();
+    if let Some(flag) = found.missing_flag(consent) {
+        let reason = match risks.contains(&Risk::ForeignKeys) {
+            true => "ForeignKeys",
+            false => "CarriesAll",
+        };
+        let next = format!("to proceed anyway, retry with {flag}");
+        return Err(Failure::rejected(
+            reason,
+            &found.descriptions().join("; "),
+            &next,
+        ));
+    }
+    consent.narrow(&risks);
     Ok(joins)
 }
 
@@ -322,13 +345,21 @@ impl Request<'_> {
         &self,
         global: &Global,
         admin: &AdminClient,
-        derive: impl Fn(&Projection) -> Result<Vec<Change>>,
+        derive: impl Fn(&Projection, &mut Consent) -> Result<Vec<Change>>,
     ) -> Result {
         let (name, detach, what) = (self.ring, self.change.detach, self.describe());
-        let submitting = submit(global, admin, name, detach, self.accept, |ring| {
-            self.check_layout(ring)?;
-            derive(ring)
-        });
+        let mut consent = self.consent.clone();
+        let submitting = submit(
+            global,
+            admin,
+            name,
+            detach,
+            &mut consent,
+            |ring, consent| {
+                self.check_layout(ring)?;
+                derive(ring, consent)
+            },
+        );
         let open = format!("any accepted change of ring {name}");
         let next = "run the command again with --if-needed to finish";
         let Submitted { ring, mut accepted } = match progress::until_ctrl_c(submitting, &open, next)

@@ -4,13 +4,16 @@ use std::time::Duration;
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
 use annulus_membership::plan::MAX_PLAN_CHANGES;
-use annulus_proto::v1::{self, MutationResponse, planned_change::Change};
+use annulus_proto::{
+    risk::{Consent, Risk},
+    v1::{self, MutationResponse, planned_change::Change},
+};
 use annulus_ring::RingName;
 
 use super::{projection::Projection, syntax};
 use crate::{
     exit::{Failure, Result},
-    input::Global,
+    input::{Global, accept::spend},
     output::{progress, render, views::RingView},
 };
 
@@ -45,19 +48,19 @@ pub struct Submitted {
 ///
 /// A plan needs an idle ring, so this waits for one and calls `derive` again. With `detach` it fails
 /// instead of waiting for another change. Changes that cannot share the plan's transition are queued
-/// behind it. `accept` lets new members delete keys that the ring did not write.
+/// behind it. An unnamed `consent` is spent on the first risk that `derive` or the servers find.
 pub async fn submit(
     global: &Global,
     admin: &AdminClient,
     name: &RingName,
     detach: bool,
-    accept: bool,
-    mut derive: impl FnMut(&Projection) -> Result<Vec<Change>>,
+    consent: &mut Consent,
+    mut derive: impl FnMut(&Projection, &mut Consent) -> Result<Vec<Change>>,
 ) -> Result<Submitted> {
     let mut conflicts = 0;
     loop {
         let ring = Projection::read(admin, name).await?;
-        let changes = derive(&ring)?;
+        let changes = derive(&ring, consent)?;
         if changes.is_empty() {
             let accepted = MutationResponse {
                 epoch: ring.view.epoch.0,
@@ -83,9 +86,10 @@ pub async fn submit(
             wait_until_idle(global, admin, name, ring).await?;
             continue;
         }
-        match commit(admin, name, ring.view.layout_epoch.0, &changes, accept).await {
+        match commit(admin, name, ring.view.layout_epoch.0, &changes, consent).await {
             Ok((mut accepted, planned)) => {
-                queue_rest(admin, name, &changes[planned..], accept, &mut accepted).await?;
+                spend(consent, &accepted.accepted_risks);
+                queue_rest(admin, name, &changes[planned..], consent, &mut accepted).await?;
                 return Ok(Submitted { ring, accepted });
             }
             Err(error) if is_among(&error, CONFLICTS) && conflicts < MAX_CONFLICTS => {
@@ -210,7 +214,7 @@ async fn commit(
     name: &RingName,
     layout_epoch: u64,
     changes: &[Change],
-    accept: bool,
+    consent: &Consent,
 ) -> Result<(MutationResponse, usize), AdminError> {
     let mut planned: Vec<v1::PlannedChange> = (changes.iter().take(MAX_PLAN_CHANGES))
         .map(message)
@@ -236,7 +240,8 @@ async fn commit(
             ));
         }
         let request = v1::PlanRequest {
-            accept,
+            accept: consent.is_unnamed(),
+            accept_risks: consent.names(),
             ..plan_request(admin, name, made.plan_id)
         };
         admin.commit_plan(request).await
@@ -286,12 +291,12 @@ async fn queue_rest(
     admin: &AdminClient,
     name: &RingName,
     rest: &[Change],
-    accept: bool,
+    consent: &mut Consent,
     accepted: &mut MutationResponse,
 ) -> Result {
     for change in rest {
         let text = syntax::show(&message(change));
-        let queued = match queue(admin, name, change.clone(), accept).await {
+        let queued = match queue(admin, name, change.clone(), consent).await {
             Err(error @ AdminError::Refused { .. }) => {
                 let ids = render::commas(&accepted.change_ids);
                 return Err(Failure::failed(
@@ -301,6 +306,7 @@ async fn queue_rest(
             }
             queued => queued?,
         };
+        spend(consent, &queued.accepted_risks);
         accepted.change_ids.push(queued.change_id);
         accepted.notes.push(format!(
             "`{text}` cannot share the first transition, and is queued behind it"
@@ -314,19 +320,18 @@ async fn queue(
     admin: &AdminClient,
     name: &RingName,
     change: Change,
-    accept: bool,
+    consent: &Consent,
 ) -> Result<MutationResponse, AdminError> {
-    let ring = name.to_string();
+    let (ring, accept, accept_risks) = (name.to_string(), consent.is_unnamed(), consent.names());
     match change {
         Change::Join(join) => {
-            let confirmed = join_request(name, join, accept);
-            let request = v1::JoinNodeRequest {
-                accept,
-                ..confirmed.clone()
-            };
+            let request = join_request(name, join.clone(), consent);
             match admin.join_node(request).await {
-                // The caller has checked this risk, which the servers report only after foreign keys.
-                Err(error) if is_among(&error, &["CarriesAll"]) => admin.join_node(confirmed).await,
+                // The caller has checked this risk for the ring as it will be after all the changes.
+                Err(error) if is_among(&error, &["CarriesAll"]) => {
+                    let confirmed = join_request(name, join, &consent.and(Risk::EverySlot));
+                    admin.join_node(confirmed).await
+                }
                 joined => joined,
             }
         }
@@ -335,6 +340,7 @@ async fn queue(
                 ring,
                 node,
                 accept,
+                accept_risks,
                 ..Default::default()
             };
             admin.drain_node(request).await
@@ -345,27 +351,30 @@ async fn queue(
                 node,
                 weight,
                 accept,
+                accept_risks,
                 ..Default::default()
             };
             admin.set_weight(request).await
         }
-        Change::Zone(v1::PlannedZone { node, zone, accept }) => {
+        Change::Zone(v1::PlannedZone { node, zone, .. }) => {
             let request = v1::SetZoneRequest {
                 ring,
                 node,
                 zone,
                 accept,
+                accept_risks,
                 ..Default::default()
             };
             admin.set_zone(request).await
         }
-        Change::Replication(v1::PlannedReplication { rf, w, r, accept }) => {
+        Change::Replication(v1::PlannedReplication { rf, w, r, .. }) => {
             let request = v1::SetReplicationRequest {
                 ring,
                 rf,
                 w,
                 r,
                 accept,
+                accept_risks,
                 ..Default::default()
             };
             admin.set_replication(request).await
@@ -376,6 +385,7 @@ async fn queue(
                 layout: Some(layout),
                 tokens,
                 accept,
+                accept_risks,
                 ..Default::default()
             };
             admin.convert_ring(request).await
@@ -386,16 +396,19 @@ async fn queue(
     }
 }
 
-/// The request for a planned join. As in a plan, the caller has already confirmed its placement. Only the
-/// user's `accept` lets it delete or drop keys.
-pub fn join_request(name: &RingName, join: v1::PlannedJoin, accept: bool) -> v1::JoinNodeRequest {
+/// The request for a planned join.
+pub fn join_request(
+    name: &RingName,
+    join: v1::PlannedJoin,
+    consent: &Consent,
+) -> v1::JoinNodeRequest {
     v1::JoinNodeRequest {
         ring: name.to_string(),
         node: join.node,
         zone: join.zone,
         weight: join.weight,
-        accept: true,
-        keep_keys: !accept,
+        accept: consent.is_unnamed(),
+        accept_risks: consent.names(),
         ..Default::default()
     }
 }

@@ -118,7 +118,7 @@ fn change(kind: &str, word: &str, flags: &ConfirmArgs) -> Result<Change> {
                 .map_err(|_| invalid(&format!("{weight:?} is not a weight")))?;
             Change::Weight(v1::PlannedWeight {
                 node: node(name)?,
-                weight,
+                weight: Some(weight),
             })
         }
         "replace" | "replace-dead" => {
@@ -177,6 +177,7 @@ fn change(kind: &str, word: &str, flags: &ConfirmArgs) -> Result<Change> {
                 None => (word, Vec::new()),
             };
             Change::Unpin(v1::PlannedUnpin {
+                all: false,
                 node: node(name)?,
                 slots,
             })
@@ -198,7 +199,7 @@ pub fn show(change: &v1::PlannedChange) -> String {
     match &change.change {
         Some(Change::Join(join)) => format!("join {}", join.node),
         Some(Change::Drain(drain)) => format!("drain {}", drain.node),
-        Some(Change::Weight(weight)) => format!("weight {}={}", weight.node, weight.weight),
+        Some(Change::Weight(weight)) => format!("weight {}={}", weight.node, weight.weight()),
         Some(Change::Replace(replace)) => {
             let verb = match replace.burial {
                 Some(_) => "replace-dead",

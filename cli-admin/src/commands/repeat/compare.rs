@@ -304,14 +304,14 @@ fn settings(args: &CreateArgs, view: &RingView) -> Vec<String> {
         differs("--r", view.r, asked.r),
         differs("--hash", &view.hash, &asked.hash),
         differs("--seed", view.seed, asked.seed),
-        differs("--hash-tags", view.hash_tags, asked.hash_tags),
+        differs("--hash-tags", view.hash_tags, asked.hash_tags()),
         differs("--exclusive", view.exclusive, asked.exclusive),
         differs("--external", view.is_external(), asked.external),
         differs("--kind", &view.kind, &asked.kind),
         time(
             "--warm-up",
             Some(warm_up.limit_ms.0),
-            Some(asked_warm_up.limit_ms),
+            Some(asked_warm_up.limit_ms()),
         )
         .filter(|_| compares_warm_up),
         differs(

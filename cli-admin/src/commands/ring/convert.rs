@@ -9,6 +9,7 @@ use super::{print_done, repartition};
 use crate::{
     commands::follow::{ChangeArgs, RequestedChange, follow},
     exit::Result,
+    input::accept::Accept,
     input::{
         Global,
         values::{parse_nonzero_rate, token_count},
@@ -52,10 +53,9 @@ pub struct ConvertArgs {
     /// copies pause at its reserve
     #[arg(long, conflicts_with_all = ["keys", "abort"])]
     pub ignore_space: bool,
-    /// Cache rings: let --hash delete every entry, --double empty a store that cannot follow it, or a
-    /// new layout drop keys that it cannot copy
-    #[arg(long)]
-    pub accept: bool,
+    /// The accepted risks.
+    #[command(flatten)]
+    pub accept: Accept,
     /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -79,7 +79,8 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, args: ConvertArgs)
         tokens: args.tokens,
         expected_layout_epoch: args.change.expect_layout,
         ignore_space: args.ignore_space,
-        accept: args.accept,
+        accept: args.accept.consent().is_unnamed(),
+        accept_risks: args.accept.consent().names(),
     };
     let mut accepted = admin.convert_ring(request).await?;
     if accepted.change_id != 0 {

@@ -4,13 +4,17 @@ use std::time::{Duration, Instant};
 
 use annulus_client::{AdminClient, AdminError};
 use annulus_membership::condition::suited_members;
-use annulus_proto::v1;
+use annulus_proto::{
+    risk::{Consent, Risk},
+    v1,
+};
 use annulus_ring::{NodeId, RingKind, RingName};
 use clap::{ArgGroup, Args, ValueEnum, builder::NonEmptyStringValueParser, value_parser};
 
 use super::{print_done, redis};
 use crate::{
     exit::{Failure, Result},
+    input::accept::Accept,
     input::{
         Global,
         values::{millis, parse_duration, token_count, trimmed},
@@ -30,9 +34,9 @@ const INITIALIZATION_WAIT: Duration = Duration::from_secs(2);
 pub struct CreateArgs {
     /// Ring name
     pub ring: RingName,
-    /// Settings for Redis servers: --kind cache --rf 1 --hash-tags --warm-up 10m, and automatic removal after 5s
+    /// Settings for Redis servers: --kind cache --rf 1 --hash-tags --warm-up 10m
     ///
-    /// --rf and --warm-up override these values. `ring auto-remove` changes the automatic removal.
+    /// --rf and --warm-up override these values. With --rf above 1, dead nodes are also removed after 5s.
     #[arg(long, conflicts_with_all = ["exclusive", "external", "safety_window"])]
     pub redis: bool,
     /// At most one node serves a slot, and planned moves lose nothing; implies --kind cache --rf 1
@@ -116,9 +120,9 @@ pub struct CreateArgs {
         value_parser = trimmed::<NodeId>
     )]
     pub bootstrap_with: Vec<NodeId>,
-    /// Allow quorums that risk lost writes or split brain, or fewer initial nodes or zones than rf
-    #[arg(long)]
-    pub accept: bool,
+    /// The accepted risks.
+    #[command(flatten)]
+    pub accept: Accept,
 }
 
 /// The kind of ring: durable or cache.
@@ -157,17 +161,18 @@ pub fn create_request(args: &CreateArgs) -> v1::CreateRingRequest {
         r: r.into(),
         hash: args.hash.clone(),
         seed: args.seed,
-        hash_tags: args.hash_tags.unwrap_or(args.redis),
+        hash_tags: Some(args.hash_tags.unwrap_or(args.redis)),
         soak_ms: args.soak.map(millis),
         grace_ms: args.grace.map(millis),
-        accept: args.accept,
+        accept: args.accept.consent().is_unnamed()
+            || args.accept.consent().named().contains(&Risk::WeakQuorums),
         kind: match args.kind {
             Kind::Durable => RingKind::Durable,
             Kind::Cache => RingKind::Cache,
         }
         .to_string(),
         warm_up: warm_up_ms.map(|limit_ms| v1::WarmUp {
-            limit_ms,
+            limit_ms: Some(limit_ms),
             hit_ratio_permille: args.hit_ratio.map_or(0, u32::from),
         }),
         serve_when_isolated: args.stop_when_isolated.then_some(false),
@@ -181,12 +186,17 @@ pub fn create_request(args: &CreateArgs) -> v1::CreateRingRequest {
 }
 
 /// The request for `ring bootstrap`. The client assigns the request ID.
-pub fn bootstrap_request(ring: &RingName, nodes: &[NodeId], accept: bool) -> v1::FoundRingRequest {
+pub fn bootstrap_request(
+    ring: &RingName,
+    nodes: &[NodeId],
+    consent: &Consent,
+) -> v1::FoundRingRequest {
     v1::FoundRingRequest {
         request_id: Default::default(),
         ring: ring.to_string(),
         nodes: nodes.iter().map(ToString::to_string).collect(),
-        accept,
+        accept: consent.is_unnamed(),
+        accept_risks: consent.names(),
         map: None,
     }
 }
@@ -251,6 +261,7 @@ pub(super) async fn create(global: &Global, admin: &AdminClient, args: &CreateAr
     }
     let created = once_initialized(|| admin.create_ring(create_request(args))).await?;
     if args.redis
+        && args.rf > 1
         && let Err(failure) = redis::enable_auto_remove(admin, &args.ring).await
     {
         let note = "the ring is created; repeat the command with --if-needed to finish its setup";
@@ -279,7 +290,14 @@ fn slot_count_note(args: &CreateArgs) -> String {
 
 /// Bootstraps the ring that `ring create --bootstrap-with` has created.
 pub async fn bootstrap_created(global: &Global, admin: &AdminClient, args: &CreateArgs) -> Result {
-    let request = bootstrap_request(&args.ring, &args.bootstrap_with, args.accept);
+    let mut consent = args.accept.consent();
+    let v1::CreateRingRequest { rf, w, r, .. } = create_request(args);
+    if args.kind == Kind::Durable && (w + r <= rf || (w * 2 <= rf && args.safety_window.is_none()))
+    {
+        // The creation has needed it.
+        consent.narrow(&[Risk::WeakQuorums].into());
+    }
+    let request = bootstrap_request(&args.ring, &args.bootstrap_with, &consent);
     let response = admin.found_ring(request).await?;
     print_done(global, &args.ring, "created and founded", &response)
 }
@@ -289,9 +307,9 @@ pub(super) async fn bootstrap(
     admin: &AdminClient,
     ring: RingName,
     nodes: Vec<NodeId>,
-    accept: bool,
+    consent: &Consent,
 ) -> Result {
-    let request = bootstrap_request(&ring, &nodes, accept);
+    let request = bootstrap_request(&ring, &nodes, consent);
     let response = admin.found_ring(request).await?;
     print_done(global, &ring, "founded", &response)
 }

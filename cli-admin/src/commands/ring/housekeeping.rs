@@ -104,7 +104,7 @@ async fn set_warm_up(admin: &AdminClient, args: &SetArgs) -> Result<v1::Mutation
     let found = admin.ring(&args.ring, Read::Linearizable).await?.warm_up;
     let limit_ms = args
         .warm_up
-        .map_or(found.map(|warm_up| warm_up.limit_ms), |limit| limit.0);
+        .map_or(found.map(|warm_up| warm_up.limit_ms()), |limit| limit.0);
     if limit_ms.is_none() && args.hit_ratio > Some(0) {
         return Err(Failure::usage(
             "--hit-ratio needs a cache ring with a warm-up",

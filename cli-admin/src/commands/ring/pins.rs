@@ -11,6 +11,7 @@ use crate::{
     admin::{failure::REPORT_BUG, newest_snapshot},
     commands::follow::{ChangeArgs, RequestedChange, follow},
     exit::{Failure, Result},
+    input::accept::Accept,
     input::{
         Global,
         slots::{self, Spans},
@@ -30,9 +31,9 @@ pub struct PinArgs {
     /// Also make the node the owner of the slots
     #[arg(long)]
     pub owner: bool,
-    /// Cache rings: go on even if keys are dropped or evicted, as on a full server
-    #[arg(long)]
-    pub accept: bool,
+    /// The accepted risks.
+    #[command(flatten)]
+    pub accept: Accept,
     /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -48,9 +49,9 @@ pub struct UnpinArgs {
     /// Slots to unpin, such as 3,5-7 [default: all slots pinned to the node]
     #[arg(long, value_name = "SLOT,..", value_parser = slots::parse)]
     pub slots: Option<Spans>,
-    /// Cache rings: go on even if keys are dropped or evicted, as on a full server
-    #[arg(long)]
-    pub accept: bool,
+    /// The accepted risks.
+    #[command(flatten)]
+    pub accept: Accept,
     /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -79,7 +80,8 @@ pub(super) async fn pin(global: &Global, admin: &AdminClient, args: PinArgs) -> 
         slots: slots.0,
         owner: args.owner,
         expected_layout_epoch: args.change.expect_layout,
-        accept: args.accept,
+        accept: args.accept.consent().is_unnamed(),
+        accept_risks: args.accept.consent().names(),
     };
     let accepted = admin.pin_ranges(request).await?;
     let asked = RequestedChange::new(ring, what).needs(node);
@@ -88,12 +90,14 @@ pub(super) async fn pin(global: &Global, admin: &AdminClient, args: PinArgs) -> 
 
 pub(super) async fn unpin(global: &Global, admin: &AdminClient, args: UnpinArgs) -> Result {
     let request = v1::UnpinRequest {
+        all: args.slots.is_none(),
         request_id: admin.request_id(),
         ring: args.ring.to_string(),
         node: args.node.to_string(),
         slots: args.slots.unwrap_or_default().0,
         expected_layout_epoch: args.change.expect_layout,
-        accept: args.accept,
+        accept: args.accept.consent().is_unnamed(),
+        accept_risks: args.accept.consent().names(),
     };
     let accepted = admin.unpin_ranges(request).await?;
     let asked = RequestedChange::new(args.ring, format!("unpin {}", args.node));

@@ -8,7 +8,8 @@ use crate::exit::Result;
 
 /// The time limit of the warm-up.
 pub const WARM_UP_MS: u64 = 600_000;
-/// How long a server is down before it is removed automatically.
+/// How long a server is down before it is removed automatically, if its slots have other replicas. With one replica,
+/// the removal of a server that is only unreachable would lose the writes that it still takes.
 pub const AUTO_REMOVE_MS: u64 = 5_000;
 
 /// Turns on automatic removal, which is not part of the request that creates a ring.
@@ -27,12 +28,12 @@ pub async fn enable_auto_remove(admin: &AdminClient, ring: &RingName) -> Result 
 /// A bootstrapped ring is left alone, because an operator may have turned it off on purpose.
 pub async fn finish_creation(admin: &AdminClient, name: &RingName) -> Result<Option<String>> {
     let ring = admin.ring(name, Read::Linearizable).await?;
-    if ring.auto_remove_ms != Some(0) {
+    if ring.auto_remove_ms != Some(0) || ring.rf == 1 {
         return Ok(None);
     }
     if ring.founded {
         return Ok(Some(format!(
-            "automatic removal stays off; `annulus ring auto-remove {name} --after 5s --accept` turns it on"
+            "automatic removal stays off; `annulus ring auto-remove {name} --after 5s` turns it on"
         )));
     }
     enable_auto_remove(admin, name).await?;

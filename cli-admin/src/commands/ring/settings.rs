@@ -14,6 +14,7 @@ use crate::{
     exit::Result,
     input::{
         Global,
+        accept::Accept,
         values::{millis, parse_duration},
     },
 };
@@ -31,10 +32,9 @@ pub struct ReplicationArgs {
     /// Read quorum: replicas to read if a client bypasses the owner [default: rf - w + 1]
     #[arg(long, value_parser = value_parser!(u8).range(1..=7))]
     pub r: Option<u8>,
-    /// Allow quorums that risk lost writes or split brain.
-    /// On a cache ring, also go on if keys are dropped or evicted, as on a full server
-    #[arg(long)]
-    pub accept: bool,
+    /// The accepted risks.
+    #[command(flatten)]
+    pub accept: Accept,
     /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -70,7 +70,8 @@ pub(super) async fn set_replication(
         rf: args.rf.into(),
         w: args.w().into(),
         r: args.r().into(),
-        accept: args.accept,
+        accept: args.accept.consent().is_unnamed(),
+        accept_risks: args.accept.consent().names(),
         expected_layout_epoch: args.change.expect_layout,
     };
     let accepted = admin.set_replication(request).await?;
@@ -144,7 +145,7 @@ pub(super) async fn self_service(
     let request = v1::SetSelfServiceRequest {
         request_id: admin.request_id(),
         ring: args.ring.to_string(),
-        allowed,
+        allowed: Some(allowed),
     };
     let set = admin.set_self_service(request).await?;
     let what = match allowed {

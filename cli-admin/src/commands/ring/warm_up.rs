@@ -17,7 +17,7 @@ pub async fn set(
         request_id: admin.request_id(),
         ring: ring.to_string(),
         warm_up: limit_ms.map(|limit_ms| v1::WarmUp {
-            limit_ms,
+            limit_ms: Some(limit_ms),
             hit_ratio_permille,
         }),
         ..Default::default()

@@ -71,6 +71,10 @@ pub struct NodeView {
     /// Whether it counts as up only because the leader is new.
     #[serde(skip)]
     pub is_presumed_up: bool,
+    /// External rings: whether a mover has recently connected to its store. Leader only.
+    pub store_reached: Option<bool>,
+    /// External rings: whether its first activation is not done.
+    pub unactivated: bool,
 }
 
 impl NodeView {

@@ -151,7 +151,7 @@ async fn bootstrap(cluster: &mut Cluster, ring: &RingName, shards: &[Shard]) -> 
     let first = shards[0].node.parse().expect("a plain word is a name");
     cluster
         .admin
-        .found_ring(bootstrap_request(ring, &[first], false))
+        .found_ring(bootstrap_request(ring, &[first], &Default::default()))
         .await?;
     Ok(())
 }

@@ -99,10 +99,11 @@ export function badge(state) {
 }
 
 /**
- * Renders the parts of a message that are in backticks as code.
+ * Renders the commands and flags in a message as code. Other backticks can be a user's, and stay text.
  * @param {string} message
  */
-export const prose = (message) => message.split('`').map((part, index) => (index % 2 ? h('code', {}, part) : part));
+export const prose = (message) =>
+  message.split(/`((?:annulus |--)[^`]*)`/).map((part, index) => (index % 2 ? h('code', {}, part) : part));
 
 /** @param {string} message */
 export const note = (message) => h('p', { class: 'muted' }, prose(message));

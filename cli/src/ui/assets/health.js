@@ -5,7 +5,7 @@
 import { isFromLeader, read, readCluster, staleness } from './api.js';
 import { badge, card, h, note, placeholder, prose, stat } from './dom.js';
 import { count, plural, UNKNOWN } from './format.js';
-import { MEASURES, nodeState } from './nodes.js';
+import { MEASURES } from './nodes.js';
 import { paginate, table } from './table.js';
 
 /** @type {Record<string, string>} */
@@ -29,16 +29,21 @@ function readReport() {
   return cluster.data ? report : { data: null, error: cluster.error };
 }
 
+/** @type {(ring: Ring) => Report['members']} */
+const checkedMembers = (ring) => (readReport().data?.members ?? []).filter((member) => member.ring === ring.ring);
+
 /**
- * Returns `ring` with the members marked that `annulus check` or the movers cannot reach.
+ * Returns `ring` with what `annulus check` has found of each member. Nothing else vouches for an external store.
  * @type {(ring: Ring) => Ring}
  */
 export function withReachability(ring) {
-  const unreachable = new Set([
-    ...(readReport().data?.unreachable ?? []).filter(([name]) => name === ring.ring).map(([, node]) => node),
-    ...ring.conditions.filter(({ code }) => code === 'owner_unreachable').map(({ node }) => node),
-  ]);
-  return { ...ring, nodes: ring.nodes.map((node) => ({ ...node, unreachable: unreachable.has(node.node) })) };
+  const found = new Map(checkedMembers(ring).map(({ node, reach }) => [node, reach]));
+  for (const { code, node } of ring.conditions) {
+    if (code === 'owner_unreachable' && node) found.set(node, 'unreachable');
+  }
+  const unchecked = ring.external ? 'unknown' : undefined;
+  const nodes = ring.nodes.map((node) => (node.member ? { ...node, reach: found.get(node.node) ?? unchecked } : node));
+  return { ...ring, nodes };
 }
 
 /** @type {(skew: Skew) => string} */
@@ -51,10 +56,10 @@ function describeSkew({ max_node, max_over_mean }) {
 export function summary(ring, cluster) {
   const report = readReport().data;
   const members = ring.nodes.filter((node) => node.member && node.state !== 'removed');
-  const up = members.filter((node) => !node.down && nodeState(node) === node.state);
-  const maintained = members.filter((node) => nodeState(node) === 'maintenance').length;
-  // Only the check probes an external ring's stores.
-  const isUpKnown = isFromLeader() && ring.recovery === null && (!ring.external || report !== null);
+  // These figures come from the same observation as the verdict.
+  const checked = checkedMembers(ring);
+  const [up, maintained] = ['up', 'maintenance'].map((state) => checked.filter(({ reach }) => reach === state).length);
+  const isUpKnown = isFromLeader() && checked.length > 0;
   const kind = (ring.exclusive && 'exclusive') || (ring.external && 'external') || ring.kind;
   const load = MEASURES.map(({ measure, total, format }) => {
     const known = members.flatMap((node) => node.load?.[measure] ?? []).map(Number);
@@ -74,7 +79,7 @@ export function summary(ring, cluster) {
       report ? h('span', { class: `value ${report.status}` }, VERDICTS[report.status]) : UNKNOWN,
       `${plural(cluster.servers.length, 'server')} · ${cluster.leader_id ? `leader ${cluster.leader_id}` : 'no leader'}`,
     ),
-    stat('Nodes up', `${isUpKnown ? count(up.length) : UNKNOWN} / ${count(members.length)}`, [
+    stat('Nodes up', isUpKnown ? `${count(up)} / ${count(checked.length)}` : `${UNKNOWN} / ${count(members.length)}`, [
       plural(new Set(members.map((node) => node.zone)).size, 'zone'),
       maintained > 0 && ` · ${count(maintained)} in maintenance`,
     ]),

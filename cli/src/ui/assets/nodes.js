@@ -20,8 +20,8 @@ export const MEASURES = [
  */
 export function nodeState(node) {
   if (node.word && node.word !== 'up') return node.word;
-  if (node.unreachable && !node.down) return 'unreachable';
   if (node.state === 'removed') return node.state;
+  if (!node.down && (node.reach === 'unreachable' || node.reach === 'unknown')) return node.reach;
   // A new leader presumes that a member is up until its down time has passed.
   if (node.word) return node.heard_ms_ago === null ? 'unknown' : node.state;
   if (node.down) return 'down';

@@ -30,6 +30,7 @@ const STATE_COLORS = {
   unreachable: DOWN,
   suspect: UNSTABLE,
   offline: UNSTABLE,
+  unknown: UNSTABLE,
   recovering: UNSTABLE,
   maintenance: UNSTABLE,
 };
@@ -251,7 +252,7 @@ export function ringCard(view, ring, { form, slot }) {
       h('li', {}, 'Outer: nodes by share of replicas. Inner: slots in hash order, by owner.'),
       legendItem(MOVING, 'Moving'),
       legendItem(DOWN, 'Down or unreachable'),
-      legendItem(UNSTABLE, 'Suspect, recovering or in maintenance'),
+      legendItem(UNSTABLE, 'Suspect, unknown, recovering or in maintenance'),
     ),
     !layout.data && layout.error && warning(layout.error),
   );

@@ -142,7 +142,7 @@ export interface RingNode {
   word: string | null;
   heard_ms_ago: string | null;
   /** Set by the page. */
-  unreachable?: boolean;
+  reach?: string;
   linked: boolean | null;
   replica_ranges: number;
   owned_ranges: number;
@@ -176,7 +176,7 @@ export interface Transition {
 
 export interface Report {
   status: string;
-  unreachable: [ring: string, node: string][];
+  members: { ring: string; node: string; reach: string }[];
   checks: { name: string; status: string; summary: string }[];
   findings: {
     severity: string;

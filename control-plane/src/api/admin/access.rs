@@ -2,9 +2,10 @@
 
 use annulus_membership::{Command, Outcome};
 use annulus_proto::v1;
+use annulus_ring::RingName;
 use annulus_security::{Identity, Role};
 
-use super::{Admin, audit, cluster::tls_by_server, earlier, request_id_of};
+use super::{Admin, audit, cluster::tls_by_server, earlier, request_id_of, upgrade::commit};
 use crate::{
     api::{
         forwarding::{Call, Place, forward, probe_others},
@@ -53,6 +54,50 @@ pub(super) async fn restore(admin: &Admin, call: &Call, request: v1::IdentityReq
         .notes
         .extend(previous.map(|previous| format!("lifts {previous}")));
     Ok(response)
+}
+
+/// Whether the caller may list and change revocations.
+fn is_admin(call: &Call) -> bool {
+    call.caller
+        .identity()
+        .is_none_or(|identity| identity.role() == Role::Admin && identity.rings().is_empty())
+}
+
+/// The line of a recovery's review for revocations that only the nodes know.
+pub(super) fn describe_lost(call: &Call, lost: &[String]) -> Option<String> {
+    let which = if is_admin(call) {
+        lost.join(", ")
+    } else {
+        format!("{}, which only an admin can list", lost.len())
+    };
+    (!lost.is_empty()).then(|| format!("revocations that only the nodes have saved: {which}"))
+}
+
+/// Commits revocations that only the nodes of `ring` know, and returns a note for each. A node could
+/// have forged them, so this takes an admin, and the checks of [`revoke`] apply.
+pub(super) async fn revoke_again(
+    admin: &Admin,
+    call: &Call,
+    ring: &RingName,
+    lost: Vec<String>,
+) -> Result<Vec<String>, ApiError> {
+    if !lost.is_empty() && !is_admin(call) {
+        return Err(ApiError::RevocationsLost { ring: ring.clone() });
+    }
+    let mut notes = Vec::new();
+    for name in lost {
+        if identity(&name)?.role() == Role::Server {
+            check_unused(admin, name.clone()).await?;
+        }
+        notes.push(format!("{name} stays revoked"));
+        let command = Command::RevokeIdentity {
+            identity: name,
+            actor: call.action.clone().unwrap_or_default().actor,
+            reason: format!("recovered from the nodes of ring {ring}"),
+        };
+        commit(&admin.context, call, "revoke", command).await?;
+    }
+    Ok(notes)
 }
 
 /// Describes the revocation of `identity` that is in force before this request.

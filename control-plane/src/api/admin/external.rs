@@ -5,7 +5,7 @@ use annulus_membership::{
     advice::for_rejection,
     external::{ExternalCommand, MOVE_LIMITS},
 };
-use annulus_proto::{convert, v1};
+use annulus_proto::{convert, risk::Consent, v1};
 use annulus_ring::{Availability, Epoch, Generation, Member, NodeId, RingName, Slot, Weight};
 
 use super::{Admin, Decoded, request_id_of, respond, unknown_ring};
@@ -52,7 +52,13 @@ pub(super) async fn declare(
     }
     let command = declaration(&request, node, omitted_weight)?;
     admin
-        .change(call, &request.request_id, &request.ring, command, false)
+        .change(
+            call,
+            &request.request_id,
+            &request.ring,
+            command,
+            &Consent::Withheld,
+        )
         .await
 }
 
@@ -124,7 +130,7 @@ pub(super) async fn set_availability(
     request: v1::SetAvailabilityRequest,
 ) -> Result<v1::MutationResponse, ApiError> {
     let node = convert::node_id("node", &request.node)?;
-    let availability = if request.down {
+    let availability = if request.down() {
         Availability::Down
     } else {
         Availability::Up

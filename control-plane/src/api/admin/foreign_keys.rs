@@ -5,9 +5,7 @@
 
 use std::time::Duration;
 
-use annulus_membership::{
-    Change, ChangePhase, Command, Founder, Request, RequestId, RingCommand, RingState,
-};
+use annulus_membership::{Change, ChangePhase, Founder, RequestId, RingCommand, RingState};
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
 use tokio::time::{Instant, sleep};
@@ -41,12 +39,8 @@ pub(super) async fn check(
 ) -> Result<(), ApiError> {
     Box::pin(check_members(admin, call, request_id, name, command)).await?;
     let adds_nodes = match command {
-        RingCommand::Change {
-            change: Change::Join { .. },
-            ..
-        }
-        | RingCommand::CommitPlan { .. } => true,
-        RingCommand::Change { change, .. } => change.unconfirmed_joiner().is_some(),
+        RingCommand::Change { change, .. } => change.joiner().is_some(),
+        RingCommand::CommitPlan { .. } => true,
         _ => false,
     };
     let context = &admin.context;
@@ -62,7 +56,8 @@ pub(super) async fn check(
         ring.map(|ring| newcomers(ring, command))
             .unwrap_or_default()
     });
-    let found = count(admin, call, name, &nodes, || is_valid(admin, name, command)).await?;
+    let is_valid = || is_new_and_valid(admin, request_id, name, command);
+    let found = count(admin, call, name, &nodes, is_valid).await?;
     match found.is_empty() {
         true => Ok(()),
         false => Err(refusal(&found)),
@@ -79,12 +74,11 @@ async fn check_members(
     command: &RingCommand,
 ) -> Result<(), ApiError> {
     let leaving = match command {
-        // A join fills its own node. A removal carries its request's consent.
-        RingCommand::Change { change, .. } | RingCommand::ChangeBySteps { change, .. }
-            if change.joiner().is_none()
-                && change
-                    .forced_removal()
-                    .is_none_or(|(_, removal)| !removal.accepts_zone_loss) =>
+        // A join fills its own node.
+        RingCommand::Change { change, .. }
+        | RingCommand::ChangeBySteps { change, .. }
+        | RingCommand::Requested { change, .. }
+            if change.joiner().is_none() =>
         {
             change.vacates()
         }
@@ -193,49 +187,43 @@ pub(super) fn needs_mark(admin: &Admin, name: &RingName, command: &RingCommand) 
         .read_state(|state| state.rings.get(name).is_some_and(applies))
 }
 
-/// Returns the notes for a bootstrap, which keeps the keys in the slots that each node owns. Without `accept`, fails
-/// if one of several initial members may hold keys, or if the join of another node, which starts right afterward,
-/// would delete some. Call it on the leader.
+/// Fails if one of several initial members may hold keys, of which it keeps only those in its own slots, or if the
+/// join of another node, which starts right after the bootstrap, would delete some. Call it on the leader.
 pub(super) async fn check_bootstrap(
     admin: &Admin,
     call: &Call,
     name: &RingName,
     ring: &RingState,
     founders: &[Founder],
-    accept: bool,
-) -> Result<Vec<String>, ApiError> {
+) -> Result<(), ApiError> {
     if !ring.capabilities().checks_foreign_keys {
-        return Ok(Vec::new());
+        return Ok(());
     }
-    let unserved = |found: &[(&NodeId, u64)]| format!("{}; {UNSERVED}", holdings(found));
     // A single member owns every slot, and so keeps all of its keys.
-    let splits_keys = founders.len() > 1;
-    if splits_keys && !accept {
+    if founders.len() > 1 {
         let nodes = with_services(ring, founders.iter().map(|founder| &founder.node));
         let found = count(admin, call, name, &nodes, || true).await?;
         if !found.is_empty() {
-            return Err(ApiError::ForeignKeys(unserved(&found)));
+            let holdings = holdings(&found);
+            return Err(ApiError::ForeignKeys(format!("{holdings}; {UNSERVED}")));
         }
     }
-    let is_queued = |node: &NodeId| {
-        ring.changes.values().any(|record| {
-            record.phase == ChangePhase::Queued && record.change.joiner() == Some(node)
-        })
+    let joins_later = |node: &NodeId| {
+        founders.iter().all(|founder| founder.node != *node)
+            && ring.changes.values().any(|record| {
+                record.phase == ChangePhase::Queued && record.change.joiner() == Some(node)
+            })
     };
     let loads = admin.context.streams.loads(name, 0);
-    let (mut initial, mut joining) = (Vec::new(), Vec::new());
-    for (node, load) in loads.iter().filter(|(_, load)| load.foreign_keys > 0) {
-        if founders.iter().any(|founder| founder.node == *node) {
-            initial.push((node, load.foreign_keys));
-        } else if is_queued(node) {
-            joining.push((node, load.foreign_keys));
-        }
+    let joining: Vec<_> = loads
+        .iter()
+        .filter(|(node, load)| load.foreign_keys > 0 && joins_later(node))
+        .map(|(node, load)| (node, load.foreign_keys))
+        .collect();
+    match joining.is_empty() {
+        true => Ok(()),
+        false => Err(refusal(&joining)),
     }
-    if !accept && !joining.is_empty() {
-        return Err(refusal(&joining));
-    }
-    let note = (splits_keys && !initial.is_empty()).then(|| unserved(&initial));
-    Ok(note.into_iter().collect())
 }
 
 /// The registered nodes that `command` adds, each with whether it publishes a service address.
@@ -259,29 +247,6 @@ fn with_services<'a>(
     nodes
         .filter_map(|node| Some((node.clone(), ring.registered(node)?.service.is_some())))
         .collect()
-}
-
-/// Whether the state machine would take `command` with `accept`. That flag covers every risk of a join,
-/// so the deletion must be reported before the others.
-fn is_valid(admin: &Admin, name: &RingName, command: &RingCommand) -> bool {
-    let mut command = command.clone();
-    if let RingCommand::Change {
-        change: Change::Join { accept, .. },
-        ..
-    } = &mut command
-    {
-        *accept = true;
-    }
-    let request = Request {
-        request_id: None,
-        command: Command::Ring {
-            ring: name.clone(),
-            command,
-        },
-    };
-    admin
-        .context
-        .read_state(|state| state.check(&request).is_ok())
 }
 
 /// The ring's status as the leader knows it. It has no loads while there is no leader.

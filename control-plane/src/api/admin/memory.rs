@@ -1,43 +1,25 @@
-//! Refuses a change that copies more keys to a cache node than its memory holds, unless that is accepted.
+//! Finds the cache nodes to which a change copies more keys than their memory holds.
 
 use annulus_membership::{
-    RequestId, RingCommand, RingState,
+    RingCommand, RingState,
     plan::space::{Disk, Disks, fills_memory},
 };
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
 
-use super::{
-    Admin,
-    foreign_keys::leader_status,
-    space::{ASK_TIMEOUT, is_new_and_valid},
-};
+use super::{Admin, foreign_keys::leader_status, space::ASK_TIMEOUT};
 use crate::api::{forwarding::Call, run_blocking, status::ApiError};
 
-/// Returns the [`warnings`] for a command that may go ahead despite them, and otherwise fails with the first.
-pub(super) async fn check(
-    admin: &Admin,
-    call: &Call,
-    request_id: RequestId,
-    name: &RingName,
-    command: &RingCommand,
-    accept: bool,
-) -> Result<Option<Vec<String>>, ApiError> {
-    let warnings = warnings(admin, call, name, command).await;
+/// The refusal for a command that has these [`warnings`].
+pub(super) fn refusal(command: &RingCommand, warnings: &[String]) -> Option<ApiError> {
     // The slots of a dead member lack a replica until it is removed.
     let is_removal =
         matches!(command, RingCommand::Change { change, .. } if change.forced_removal().is_some());
-    if let Some([worst, others @ ..]) = warnings.as_deref().filter(|_| !accept && !is_removal) {
-        // A follower may lack the answer to an earlier try.
-        call.linearize(&admin.context).await?;
-        if is_new_and_valid(admin, request_id, name, command) {
-            return Err(ApiError::NotEnoughMemory(match others.len() {
-                0 => worst.clone(),
-                more => format!("{worst}; {more} more node(s) lack memory"),
-            }));
-        }
-    }
-    Ok(warnings)
+    let (worst, others) = warnings.split_first().filter(|_| !is_removal)?;
+    Some(ApiError::NotEnoughMemory(match others.len() {
+        0 => worst.clone(),
+        more => format!("{worst}; {more} more node(s) lack memory"),
+    }))
 }
 
 /// The warnings for `command`, which must not have been proposed yet. `None` if the check does not apply, or if

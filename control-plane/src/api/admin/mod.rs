@@ -8,6 +8,7 @@ mod backup;
 mod balance;
 mod change;
 mod cluster;
+mod consent;
 mod decoded_epochs;
 mod decoded_snapshot;
 mod earlier;
@@ -44,6 +45,7 @@ use std::sync::Arc;
 use annulus_membership::{Change, Command, Outcome, RequestId, RingCommand};
 use annulus_proto::{
     convert,
+    risk::Consent,
     snapshot::{Expect, verify_and_decode},
     v1,
 };
@@ -70,24 +72,24 @@ pub(crate) struct Admin {
 type Decoded = Result<RingCommand, ApiError>;
 
 impl Admin {
-    /// Validates the request ID and the ring name, and proposes `command` if it fits on the disks, confirms
-    /// its risks and deletes no foreign keys. `accept` allows the deletion, and dropping unreadable keys.
+    /// Validates the request ID and the ring name, and proposes `command` if it fits on the disks and `consent`
+    /// covers its risks.
     async fn change(
         &self,
         call: &Call,
         request_id: &[u8],
         ring: &str,
         command: RingCommand,
-        accept: bool,
+        consent: &Consent,
     ) -> Result<v1::MutationResponse, ApiError> {
         let (request_id, ring) = self
-            .screen(call, request_id, ring, &command, accept)
+            .screen(call, request_id, ring, &command, consent.is_given())
             .await?;
-        self.propose_change(call, request_id, ring, command, accept)
+        self.propose_change(call, request_id, ring, command, consent)
             .await
     }
 
-    /// The checks of [`Self::change`].
+    /// The checks of [`Self::change`] that no consent lifts. `accept` says whether the request has one.
     async fn screen(
         &self,
         call: &Call,
@@ -96,12 +98,10 @@ impl Admin {
         command: &RingCommand,
         accept: bool,
     ) -> Result<(RequestId, RingName), ApiError> {
+        let command = &consent::with_flag(command.clone(), |_| accept);
         self_service::check_change(self, call, ring, command, accept).await?;
         let request_id = request_id_of(request_id)?;
         let ring = convert::ring_name("ring", ring)?;
-        if !accept {
-            foreign_keys::check(self, call, request_id, &ring, command).await?;
-        }
         risk::check(self, call, request_id, &ring, command).await?;
         space::check(self, call, request_id, &ring, command).await?;
         Ok((request_id, ring))
@@ -114,7 +114,7 @@ impl Admin {
         ring: RingName,
         command: RingCommand,
     ) -> Result<v1::MutationResponse, ApiError> {
-        self.propose_change(call, request_id, ring, command, false)
+        self.propose_change(call, request_id, ring, command, &Consent::Withheld)
             .await
     }
 
@@ -123,22 +123,14 @@ impl Admin {
         self.context.view(name).ok_or_else(|| unknown_ring(name))
     }
 
-    /// Whether a key that cannot be copied can abort a change of `ring`.
-    fn checks_formats(&self, ring: &RingName) -> bool {
-        self.context.read_state(|state| {
-            let config = state.rings.get(ring).map(|ring| &ring.config);
-            config.is_some_and(|config| config.capabilities().may_drop_entries)
-        })
-    }
-
-    /// With `accept`, the changes that `command` requests may drop or evict the keys that they cannot copy.
+    /// Proposes `command` if `consent` covers its risks.
     async fn propose_change(
         &self,
         call: &Call,
         request_id: RequestId,
         ring: RingName,
-        mut command: RingCommand,
-        accept: bool,
+        command: RingCommand,
+        consent: &Consent,
     ) -> Result<v1::MutationResponse, ApiError> {
         let kind = counters::kind(&command);
         let joins = matches!(
@@ -149,20 +141,16 @@ impl Admin {
             }
         );
         tracing::info!(%ring, %request_id, kind, "received admin command");
+        let confirming = consent::confirm(self, call, request_id, &ring, command.clone(), consent);
+        let confirmed = Box::pin(confirming).await?;
+        let command = consent::with_flag(command, |_| consent.is_given());
         let earlier = earlier::Notes::before(&self.context, call, request_id, &command).await;
-        let memory = memory::check(self, call, request_id, &ring, &command, accept);
-        let warnings = Box::pin(memory).await?;
         let unchecked = Box::pin(space::unchecked(self, call, &ring, &command)).await;
         let skipped = Box::pin(skipped::findings(self, call, &ring, &command)).await;
         let consequences = skipped::consequences(self, &ring, &command);
-        if accept && self.checks_formats(&ring) {
-            command = RingCommand::AcceptUnreadable(command.into());
-        } else if !accept && foreign_keys::needs_mark(self, &ring, &command) {
-            command = RingCommand::KeepForeignKeys(command.into());
-        }
         let command = Command::Ring {
             ring: ring.clone(),
-            command,
+            command: confirmed.command,
         };
         let outcome = audit::submit(&self.context, call, kind, request_id, command).await?;
         let mut response = match respond(outcome, &ring) {
@@ -172,8 +160,9 @@ impl Admin {
             }
         };
         earlier.add_to(&mut response, &ring);
+        response.accepted_risks = confirmed.risks;
         response.notes.extend(
-            [consequences, warnings, unchecked, skipped]
+            [consequences, confirmed.warnings, unchecked, skipped]
                 .into_iter()
                 .flatten()
                 .flatten(),
@@ -248,6 +237,7 @@ fn respond(outcome: Outcome, ring: &RingName) -> Result<v1::MutationResponse, Ap
             notes: hints::fill_all(&applied.notes, ring.as_str()),
             plan_id: applied.plan.map_or(0, |plan| plan.0),
             change_ids: applied.changes.iter().map(|change| change.0).collect(),
+            accepted_risks: Vec::new(),
         }),
         Outcome::Rejected(rejection) => Err(rejection.into()),
     }

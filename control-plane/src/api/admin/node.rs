@@ -6,10 +6,16 @@ use annulus_membership::{
     Blocked, Change, ForcedRemoval, Rejection, Reports, Restart, RingCommand, join_and_remove,
     restart,
 };
-use annulus_proto::{convert, v1};
+use annulus_proto::{
+    convert,
+    risk::{Consent, Risk},
+    v1,
+};
 use annulus_ring::{NodeId, RingName};
 
-use super::{Admin, Decoded, change_command, hold_down, reconnect::await_members, request_id_of};
+use super::{
+    Admin, Decoded, change_command, consent, hold_down, reconnect::await_members, request_id_of,
+};
 use crate::{
     api::{
         changes, count,
@@ -24,11 +30,13 @@ pub(super) async fn join(
     call: &Call,
     request: v1::JoinNodeRequest,
 ) -> Result<v1::MutationResponse, ApiError> {
-    // The command itself accepts the other risks.
     let command = join_command(&request)?;
-    let accept = request.accept && !request.keep_keys;
+    let mut consent = consent::of(request.accept, &request.accept_risks)?;
+    if request.keep_keys && consent.is_unnamed() {
+        consent = Consent::Named([Risk::EverySlot].into());
+    }
     let (id, ring) = (&request.request_id, &request.ring);
-    admin.change(call, id, ring, command, accept).await
+    admin.change(call, id, ring, command, &consent).await
 }
 
 fn join_command(request: &v1::JoinNodeRequest) -> Decoded {
@@ -61,13 +69,14 @@ pub(super) async fn drain(
         request.steps,
         request.expected_layout_epoch,
     );
+    let consent = consent::of(request.accept, &request.accept_risks)?;
     let (id, ring) = admin
         .screen(
             call,
             &request.request_id,
             &request.ring,
             &command,
-            request.accept,
+            consent.is_given(),
         )
         .await?;
     if hold_down::blocks_drain(&admin.context, &ring, &node, request.on_exit) {
@@ -82,7 +91,7 @@ pub(super) async fn drain(
         command = super::self_service::on_exit(command);
     }
     admin
-        .propose_change(call, id, ring, command, request.accept)
+        .propose_change(call, id, ring, command, &consent)
         .await
 }
 
@@ -100,7 +109,8 @@ pub(super) async fn replace(
         return forward!(admin, call, leader.replace_node(request), Write);
     }
     let (id, ring) = (&request.request_id, &request.ring);
-    let replaced = admin.change(call, id, ring, command, request.accept).await;
+    let consent = consent::of(request.accept, &request.accept_risks)?;
+    let replaced = admin.change(call, id, ring, command, &consent).await;
     replaced.map_err(|error| advise_other_zone(admin, &request, error))
 }
 
@@ -173,7 +183,7 @@ pub(super) fn forget(request: &v1::ForgetNodeRequest) -> Decoded {
 
 pub(super) fn set_weight(request: &v1::SetWeightRequest) -> Decoded {
     let node = convert::node_id("node", &request.node)?;
-    let weight = convert::weight("weight", request.weight)?;
+    let weight = convert::weight("weight", request.weight())?;
     let change = Change::Weight { node, weight };
     let expected = request.expected_layout_epoch;
     Ok(change_command(change, request.steps, expected))

@@ -59,6 +59,13 @@ pub(super) async fn make(
         Ok(base) => base,
         Err(answer) => return answer,
     };
+    for change in &planned {
+        if let Change::Replication { to, accept: false } = change
+            && let Some((_, refusal)) = super::consent::replication_risks(&base, &ring, *to).pop()
+        {
+            return Err(refusal);
+        }
+    }
     let name = ring.clone();
     match run_blocking(move || plan_command(&name, &base.rings[&name], &planned)).await? {
         Ok(command) => {
@@ -78,15 +85,13 @@ pub(super) async fn commit(
     let ring = convert::ring_name("ring", &request.ring)?;
     let plan = PlanId(request.plan_id);
     let command = RingCommand::CommitPlan { plan };
-    if !request.accept {
-        super::foreign_keys::check(admin, call, request_id, &ring, &command).await?;
-    }
+    let consent = super::consent::of(request.accept, &request.accept_risks)?;
     super::risk::check(admin, call, request_id, &ring, &command).await?;
     if !request.ignore_space {
         super::space::check(admin, call, request_id, &ring, &command).await?;
     }
     admin
-        .propose_change(call, request_id, ring, command, request.accept)
+        .propose_change(call, request_id, ring, command, &consent)
         .await
 }
 

@@ -11,7 +11,7 @@ use annulus_ring::{NodeId, RingName};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::{Admin, audit, request_id_of, respond, surveys, unknown_ring, upgrade::commit};
+use super::{Admin, access, audit, request_id_of, respond, surveys, unknown_ring, upgrade::commit};
 use crate::{
     api::{
         forwarding::{Call, Place, forward},
@@ -33,6 +33,7 @@ struct Findings {
     committed: bool,
     assessment: Assessment,
     nodes: Vec<NodeState>,
+    lost_revocations: Vec<String>,
 }
 
 /// Assesses the nodes' reports. Returns `None` if the ring is not in recovery.
@@ -57,6 +58,7 @@ async fn findings(context: &Arc<Context>, ring: &RingName) -> Result<Option<Find
                     reason,
                     assessment,
                     nodes,
+                    lost_revocations: context.recoveries.lost_revocations(state, &ring),
                 }))
             }
             None if state.rings.contains_key(&ring) => Ok(None),
@@ -89,6 +91,8 @@ pub(super) async fn status(
         });
     };
     let assessment = found.assessment;
+    let mut differences = assessment.differences();
+    differences.extend(access::describe_lost(call, &found.lost_revocations));
     let reported = found.nodes.iter().map(|node| v1::recovery_status::Node {
         node_id: node.hello.registration.node.to_string(),
         incarnation: node.hello.incarnation.0,
@@ -104,7 +108,7 @@ pub(super) async fn status(
         source: assessment.source.as_ref().map(ToString::to_string),
         reported: reported.collect(),
         absent: assessment.absent.iter().map(ToString::to_string).collect(),
-        differences: assessment.differences(),
+        differences,
         survey: None,
         entries: assessment.entries.as_ref().map(ToString::to_string),
         purges: matches!(
@@ -157,14 +161,13 @@ pub(super) async fn adopt(
         generation,
     });
     let parts = run_blocking(move || found.assessment.adopt(&absent, now_ms)).await??;
-    install(
-        admin,
-        call,
-        request_id,
-        ring,
-        begin.into_iter().chain(parts).collect(),
-    )
-    .await
+    // First, because the adoption makes the nodes replace their lists with the servers'.
+    let kept = access::revoke_again(admin, call, &ring, found.lost_revocations).await?;
+    let commands = begin.into_iter().chain(parts).collect();
+    let call = audit::with_results(call, &kept);
+    let mut response = install(admin, &call, request_id, ring, commands).await?;
+    response.notes.extend(kept);
+    Ok(response)
 }
 
 async fn adopt_surveys(

@@ -9,6 +9,7 @@ use annulus_membership::{
 };
 use annulus_proto::{
     convert::{self, EpochRef},
+    risk::{self, Risk},
     v1::{self, planned_change::Change as Planned},
 };
 use annulus_ring::{HashName, NodeId, Replication, RingKind, RingName, Strategy, UnknownKind};
@@ -17,7 +18,9 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{Admin, Decoded, change_command, foreign_keys, request_id_of, respond, unknown_ring};
+use super::{
+    Admin, Decoded, change_command, consent, foreign_keys, request_id_of, respond, unknown_ring,
+};
 use crate::{
     api::{
         ListLimits,
@@ -96,6 +99,8 @@ pub(super) async fn convert(
     }
     let (strategy, config) = current.ok_or_else(|| unknown_ring(&name))?;
     let command = layout::conversion(strategy, &request)?;
+    let consent = consent::of(request.accept, &request.accept_risks)?;
+    let mut found = consent::Found::new();
     if let RingCommand::Convert {
         hash, layout: None, ..
     } = command
@@ -107,24 +112,31 @@ pub(super) async fn convert(
         }
         if new_hash
             && config.capabilities().may_drop_entries
-            && !request.accept
             && super::space::is_new_and_valid(admin, request_id, &name, &command)
         {
-            return Err(ApiError::EmptiesCache { ring: name });
+            let ring = name.clone();
+            found.push((Risk::EmptiesCache, ApiError::EmptiesCache { ring }));
         }
     }
     if request.double
         && config.capabilities().may_drop_entries
-        && !request.accept
+        && !consent.is_unnamed()
+        && !consent.named().contains(&Risk::EmptiesCache)
         && super::space::is_new_and_valid(admin, request_id, &name, &command)
     {
-        Box::pin(check_stores_follow_doubling(admin, call, &name)).await?;
+        match Box::pin(check_stores_follow_doubling(admin, call, &name)).await {
+            Err(refusal @ ApiError::EmptiesStore { .. }) => {
+                found.push((Risk::EmptiesCache, refusal));
+            }
+            checked => checked?,
+        }
     }
+    consent::resolve(&mut found, &consent)?;
     if !request.ignore_space {
         super::space::check(admin, call, request_id, &name, &command).await?;
     }
     admin
-        .propose_change(call, request_id, name, command, request.accept)
+        .propose_change(call, request_id, name, command, &consent)
         .await
 }
 
@@ -160,7 +172,9 @@ pub(super) fn pin(request: &v1::PinRequest) -> Decoded {
 }
 
 pub(super) fn unpin(request: &v1::UnpinRequest) -> Decoded {
+    check_exclusive(("slots", !request.slots.is_empty()), ("all", request.all))?;
     let change = checked(Planned::Unpin(v1::PlannedUnpin {
+        all: false,
         node: request.node.clone(),
         slots: request.slots.clone(),
     }))?;
@@ -218,12 +232,11 @@ pub(super) async fn set_auto_remove(
         .screen(call, &request.request_id, &request.ring, &command, false)
         .await?;
     if after_ms.is_some() && !request.accept {
-        // A follower may not have applied the bootstrap yet.
+        // A follower may not have applied the ring's creation yet.
         call.linearize(&admin.context).await?;
         let loses_state = admin.context.read_state(|state| {
             state.rings.get(&name).is_some_and(|ring| {
-                ring.founded
-                    && ring.auto_remove_ms.is_none()
+                ring.auto_remove_ms.is_none()
                     && ring.config.mode().kind() == RingKind::Cache
                     && ring.config.replication.rf == 1
             })
@@ -266,6 +279,7 @@ pub(super) async fn bootstrap(
         request.request_id = convert::id128_bytes(request_id.0);
         return forward!(admin, call, leader.found_ring(request), Write);
     }
+    let consent = consent::of(request.accept, &request.accept_risks)?;
     if let Some(map) = request.map.take() {
         return super::import::bootstrap(
             admin,
@@ -273,7 +287,7 @@ pub(super) async fn bootstrap(
             (request_id, ring),
             nodes,
             map,
-            request.accept,
+            consent.is_given(),
         )
         .await;
     }
@@ -314,21 +328,28 @@ pub(super) async fn bootstrap(
             Err(rejection) => return Err(rejection.into()),
         }
     };
-    let notes = foreign_keys::check_bootstrap(
-        admin,
-        call,
-        &ring,
-        &state.rings[&ring],
-        &founders,
-        request.accept,
-    )
-    .await?;
+    let mut found = consent::Found::new();
+    let check = foreign_keys::check_bootstrap(admin, call, &ring, &state.rings[&ring], &founders);
+    consent::add_foreign_keys(&mut found, check.await)?;
+    let notes: Vec<_> = found
+        .iter()
+        .map(|(_, refusal)| refusal.to_string())
+        .collect();
     let name = ring.clone();
-    let command =
-        run_blocking(move || bootstrap_command(&state.rings[&name], founders, request.accept))
-            .await??;
+    let (mut command, placement) = run_blocking(move || {
+        let command = bootstrap_command(&state.rings[&name], founders, false)?;
+        let placement = consent::placement_risk(&state, &name, command.clone());
+        Ok::<_, Rejection>((command, placement))
+    })
+    .await??;
+    if let RingCommand::Found { accept, .. } = &mut command {
+        *accept = placement.is_some();
+    }
+    found.extend(placement);
+    consent::resolve(&mut found, &consent)?;
     let mut response = admin.propose(call, request_id, ring, command).await?;
     response.notes.extend(notes);
+    response.accepted_risks = risk::names(&consent::risks_in(&found));
     Ok(response)
 }
 
@@ -519,13 +540,13 @@ fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
         exclusive: request.exclusive,
         external: request.external,
         liveness: defaults.liveness,
-        hash_tags: request.hash_tags,
+        hash_tags: request.hash_tags(),
         strategy,
     })
 }
 
 fn warm_up_of(message: &v1::WarmUp) -> Result<WarmUp, ApiError> {
-    let (limit_ms, found) = (message.limit_ms, message.hit_ratio_permille);
+    let (limit_ms, found) = (message.limit_ms(), message.hit_ratio_permille);
     if found == 0 {
         return Ok(WarmUp::Time { time_ms: limit_ms });
     }

@@ -9,7 +9,7 @@ use super::{Admin, Decoded};
 use crate::api::{forwarding::Call, status::ApiError};
 
 pub(super) fn set(request: &v1::SetSelfServiceRequest) -> Decoded {
-    let allowed = request.allowed;
+    let allowed = request.allowed();
     Ok(RingCommand::SetSelfService { allowed })
 }
 

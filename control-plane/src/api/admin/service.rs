@@ -1,12 +1,12 @@
 //! Maps each RPC of the `Admin` service to its handler.
 
-use annulus_proto::v1;
+use annulus_proto::{risk::Consent, v1};
 use tonic::{Request, Response, Status};
 
 use super::{
-    Admin, access, audit, backup, balance, change, cluster, decoded_snapshot, explain, external,
-    node, plan, recovery, repartition, request_ids::unless_reused, ring, risk, self_service,
-    servers, stored_snapshot, task, upgrade, verify,
+    Admin, access, audit, backup, balance, change, cluster, consent, decoded_snapshot, explain,
+    external, node, plan, recovery, repartition, request_ids::unless_reused, ring, risk,
+    self_service, servers, stored_snapshot, task, upgrade, verify,
 };
 use crate::api::forwarding::Call;
 
@@ -65,9 +65,11 @@ macro_rules! service {
                 let call = &audit::call(&self.context, stringify!($command_rpc), &request)?;
                 let request = request.into_inner();
                 let command = $decode(&request)?;
-                let accept = [$(request.$accept)?].contains(&true);
+                let consent: Option<Consent> =
+                    None $(.or(Some(consent::of(request.$accept, &request.accept_risks)?)))?;
+                let consent = consent.unwrap_or_default();
                 let (id, ring) = (&request.request_id, &request.ring);
-                let handler = Box::pin(self.change(call, id, ring, command, accept));
+                let handler = Box::pin(self.change(call, id, ring, command, &consent));
                 match unless_reused(&self.context, call, handler).await {
                     Ok(response) => Ok(Response::new(response)),
                     Err(error) => Err(super::earlier::failed(&self.context, call, error).await),
@@ -137,7 +139,7 @@ service! {
         restore_identity(IdentityRequest) -> MutationResponse = access::restore;
     }
     // Handlers are `fn(&Request) -> Decoded`. The service proposes the command with the request's ID.
-    // A change that moves slots also names the field that accepts dropped keys.
+    // A change that moves slots also names the field that accepts a risk.
     ring_commands {
         create_ring(CreateRingRequest) = ring::create;
         set_replication(SetReplicationRequest) = ring::set_replication, accept;
@@ -155,7 +157,7 @@ service! {
         begin_recovery(BeginRecoveryRequest) = external::begin_recovery;
         set_move_limit(SetMoveLimitRequest) = external::set_move_limit;
         even_owners(EvenOwnersRequest) = external::even_owners;
-        remove_node(RemoveNodeRequest) = node::remove;
+        remove_node(RemoveNodeRequest) = node::remove, accept;
         set_weight(SetWeightRequest) = node::set_weight, accept;
         set_zone(SetZoneRequest) = node::set_zone, accept;
         drain_zone(DrainZoneRequest) = node::drain_zone, accept;

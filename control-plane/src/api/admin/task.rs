@@ -1,16 +1,19 @@
-//! Tasks that the leader passes on to one node. They change no replicated state except the audit trail.
+//! Tasks that the leader passes on to one node. They change no replicated state except the audit trail and the
+//! stored reports of lost records.
 //!
 //! Clients hedge and retry, so the attempts of one request run in turn, and the first answer holds for all.
 //! A task is sent again only if its answer was lost. From then on the request can succeed, but cannot be
 //! refused, because a refusal means that nothing happened.
 
-use annulus_membership::{Rejection, audit::Verdict};
+use annulus_membership::{Command, Rejection, RingCommand, audit::Verdict};
 use annulus_proto::{convert, grpc, v1};
 use annulus_ring::{NodeId, RingName};
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::{Admin, audit, earlier, reconnect::await_members, request_id_of, unknown_ring};
+use super::{
+    Admin, audit, earlier, reconnect::await_members, request_id_of, unknown_ring, upgrade::commit,
+};
 use crate::{
     api::{
         check_not_recovering,
@@ -115,6 +118,11 @@ async fn attempt(
     progress: &mut Progress,
 ) -> Result<v1::NodeTaskResponse, ApiError> {
     check_not_recovering(context, ring)?;
+    if task == v1::NodeTask::ClearDamage
+        && let Some(response) = clear_orphaned_losses(context, call, ring, node, progress).await?
+    {
+        return Ok(response);
+    }
     context.read_state(|state| {
         let known = state.rings.get(ring).ok_or_else(|| unknown_ring(ring))?;
         super::external::require_agents(known, "node tasks, because its members run no agent")?;
@@ -140,6 +148,45 @@ async fn attempt(
     };
     response.message = printable(&response.message);
     Ok(response)
+}
+
+/// Clears the reports of the node's directories that have left the ring. Returns `None` if there are none.
+async fn clear_orphaned_losses(
+    context: &Context,
+    call: &Call,
+    ring: &RingName,
+    node: &NodeId,
+    progress: &mut Progress,
+) -> Result<Option<v1::NodeTaskResponse>, ApiError> {
+    let commands: Vec<RingCommand> = context.read_state(|state| {
+        let Some(known) = state.rings.get(ring) else {
+            return Vec::new();
+        };
+        let losses = known.losses.iter();
+        let orphaned = losses.filter(|loss| loss.node == *node && known.is_orphaned(loss));
+        orphaned
+            .map(|loss| RingCommand::SetLoss {
+                node: node.clone(),
+                birth: loss.birth,
+                report: None,
+            })
+            .collect()
+    });
+    if commands.is_empty() {
+        return Ok(None);
+    }
+    if !progress.is_started {
+        audit::start(context, call).await?;
+        progress.is_started = true;
+    }
+    for command in commands {
+        let ring = ring.clone();
+        commit(context, call, "set_loss", Command::Ring { ring, command }).await?;
+    }
+    Ok(Some(v1::NodeTaskResponse {
+        changed: true,
+        message: "is no longer reported for lost records".to_owned(),
+    }))
 }
 
 fn unanswered(node: &NodeId) -> ApiError {

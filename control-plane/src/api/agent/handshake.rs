@@ -238,8 +238,12 @@ async fn screen(
     if let Some(rejection) = refusal {
         return Err(End::refused(ApiError::from(rejection), true));
     }
+    let unknown = context.read_state(|state| claim.unknown_revocations(state));
     match claim.screen(context, ring).await {
-        Ok(Screened::Current(generation)) => Ok(generation),
+        Ok(Screened::Current(generation)) => match unknown {
+            Some(error) => Err(End::refused(error, true)),
+            None => Ok(generation),
+        },
         Ok(Screened::Recovering { reason, ack }) => Err(End::recovering(ring.clone(), reason, ack)),
         Err(error) => Err(End::handshake_failed(error, ring.as_str())),
     }

@@ -23,6 +23,8 @@ pub(super) enum Statement {
 enum Rule {
     /// The field is present, and not `null`.
     Explicit,
+    /// As `Explicit`, unless this flag is true. Standard JSON printers leave out an empty list.
+    ExplicitUnless(&'static str),
     /// The field may be left out, but is not `null`.
     NotNull,
     /// The field is set and not empty, or else this flag is true. Only for a request's own fields.
@@ -89,14 +91,14 @@ const RULES: [(&str, &str, Rule, &str); 17] = [
     (
         "UnpinRequest",
         "slots",
-        Rule::Explicit,
-        "unpin all of the node's slots, as [] does",
+        Rule::ExplicitUnless("all"),
+        "unpin all of the node's slots, as \"all\": true does",
     ),
     (
         "PlannedUnpin",
         "slots",
-        Rule::Explicit,
-        "unpin all of the node's slots, as [] does",
+        Rule::ExplicitUnless("all"),
+        "unpin all of the node's slots, as \"all\": true does",
     ),
     (
         "MaintainRequest",
@@ -132,6 +134,7 @@ pub(super) fn check_keys(message: &MessageDescriptor, stated: &Stated) -> Result
             (Rule::OrFlag(_) | Rule::ExplicitIf(_), _)
             | (_, Some(Statement::Default | Statement::Set))
             | (Rule::NotNull, None) => false,
+            (Rule::ExplicitUnless(flag), _) => stated.get(flag) != Some(&Statement::Set),
             (Rule::Explicit | Rule::NotNull, _) => true,
         };
         if is_missing {

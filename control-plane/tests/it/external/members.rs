@@ -99,7 +99,7 @@ async fn a_ring_with_agents_refuses_movers_and_declarations() {
         .unwrap();
     let down = request!(SetAvailabilityRequest {
         node: "a".into(),
-        down: true
+        down: Some(true)
     });
     let ahead = Some(v1::MoveToken {
         generation: 9,
@@ -180,7 +180,7 @@ async fn only_the_first_of_two_promotions_succeeds_and_the_dead_owner_can_be_rep
     let mut admin = client.admin();
     let down = request!(SetAvailabilityRequest {
         node: "a".into(),
-        down: true
+        down: Some(true)
     });
     let epoch = admin
         .set_availability(down)

@@ -200,7 +200,7 @@ async fn status_calls_a_member_stoppable_only_while_ok_to_restart_does() {
 
     let down = request!(SetAvailabilityRequest {
         node: "b".into(),
-        down: true
+        down: Some(true)
     });
     client.admin().set_availability(down).await.unwrap();
     assert_eq!(answers().await, (false, false));

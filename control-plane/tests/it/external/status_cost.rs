@@ -60,7 +60,7 @@ impl Client {
     async fn set_down(&self, node: &str, down: bool) {
         let request = request!(SetAvailabilityRequest {
             node: node.into(),
-            down: down
+            down: Some(down)
         });
         self.admin().set_availability(request).await.unwrap();
     }

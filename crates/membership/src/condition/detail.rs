@@ -101,6 +101,9 @@ pub(super) enum Detail {
         reason: String,
     },
     NodeAutoRemoved,
+    StoredLoss {
+        report: String,
+    },
     AutoRemoveNoSpace {
         shortage: Shortage,
     },
@@ -285,6 +288,7 @@ impl Detail {
             Self::DeletionHeld { .. } => Code::DeletionHeld,
             Self::StoreBusy => Code::StoreBusy,
             Self::StoreLoading => Code::StoreLoading,
+            Self::StoredLoss { .. } => Code::DataLoss,
             Self::NodeAutoRemoved => Code::NodeAutoRemoved,
             Self::AutoRemoveBlocked { .. } => Code::AutoRemoveBlocked,
             Self::AutoRemoveSuspended { .. } => Code::AutoRemoveSuspended,

@@ -26,7 +26,7 @@ pub use self::{
 };
 use crate::{
     health::{Fault, Health, Purpose},
-    model::{REMOVAL_NOTICE_MS, RingState, Spans, State},
+    model::{Loss, REMOVAL_NOTICE_MS, RingState, Spans, State},
     reports::Reports,
     rules::totals::SlotTotals,
 };
@@ -193,6 +193,21 @@ pub fn removal_notices(ring: &RingState, wall_ms: u64) -> Vec<Condition> {
         .collect();
     notices.reverse();
     notices
+}
+
+/// The stored reports of lost records that no connected member makes itself. The ring waits for none of them.
+#[must_use]
+pub fn stored_losses(ring: &RingState, reports: Option<&Reports>) -> Vec<Condition> {
+    let is_live = |loss: &Loss| {
+        !ring.is_orphaned(loss) && reports.is_some_and(|reports| reports.reports_loss(&loss.node))
+    };
+    let stored = ring.losses.iter().filter(|loss| !is_live(loss));
+    stored
+        .map(|loss| {
+            let report = loss.report.clone();
+            Condition::at(&loss.node, Detail::StoredLoss { report })
+        })
+        .collect()
 }
 
 /// One sentence for each condition, with the command that would help. A recoverable outage is

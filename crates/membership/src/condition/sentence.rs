@@ -226,6 +226,12 @@ impl Display for Condition {
             Detail::AutoRemoveBlocked { reason } => {
                 write!(f, "{node} is not removed automatically: {reason}")
             }
+            Detail::StoredLoss { report } => {
+                write!(
+                    f,
+                    "{node} may have lost acknowledged writes, as it last reported: {report}"
+                )
+            }
             Detail::NodeAutoRemoved => {
                 write!(f, "{node} stayed down and was removed automatically")
             }

@@ -34,7 +34,7 @@ pub(super) fn decide(
     }
     // A rollback undoes movement, so it continues during a pause.
     if from_step != Step::FlippingBack {
-        super::suspension::moves(ring)?;
+        super::suspension::continues(ring)?;
     }
     if let Some(batch) = ring.batches.first() {
         return Err(Rejection::WaveRuns { batch: batch.id });

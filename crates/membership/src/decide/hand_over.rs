@@ -17,7 +17,7 @@ use crate::{
 /// Starts or ends a single batch, which may start only while no other is running.
 pub(super) fn decide(ring: &RingState, hand_over: &HandOver) -> Result<Decision, Rejection> {
     if matches!(hand_over, HandOver::Begin { .. }) {
-        super::suspension::moves(ring)?;
+        super::suspension::continues(ring)?;
     }
     if let (HandOver::Begin { .. } | HandOver::Intend { .. }, Some(batch)) =
         (hand_over, ring.batches.first())
@@ -141,7 +141,7 @@ fn begin(
     let rolls_back =
         ring.capabilities().switches_by_batch && ring.transition_at(Step::FlippingBack).is_some();
     if !fails_over && !rolls_back {
-        super::suspension::moves(ring)?;
+        super::suspension::continues(ring)?;
     }
     let (old, new) = (ring.member(owner)?.handle, ring.member(successor)?.handle);
     let is_large = ring.capabilities().switches_by_batch

@@ -275,6 +275,11 @@ fn decide_shared(
             incarnation,
             service,
         } => register::set_service(ring, node, *incarnation, service.clone()),
+        RingCommand::SetLoss {
+            node,
+            birth,
+            report,
+        } => Ok(vec![Event::LossSet(node.clone(), *birth, report.clone())].into()),
         RingCommand::SetKeepOnRestart {
             node,
             incarnation,
@@ -283,7 +288,8 @@ fn decide_shared(
         RingCommand::Change {
             change,
             expected_layout_epoch,
-        } => change::decide(ring, change, *expected_layout_epoch),
+        } => change::decide(ring, change, *expected_layout_epoch)
+            .map(|decision| sidecars::mark_rejoin(state, ring, change, decision)),
         RingCommand::ChangeBySteps {
             change,
             steps,
@@ -483,6 +489,7 @@ fn uses_slot_numbers(command: &RingCommand) -> bool {
         | RingCommand::SetEndpoint { .. }
         | RingCommand::SetService { .. }
         | RingCommand::SetKeepOnRestart { .. }
+        | RingCommand::SetLoss { .. }
         | RingCommand::FinishConversion { .. }
         | RingCommand::AbortConversion { .. }
         | RingCommand::AbortRepartition

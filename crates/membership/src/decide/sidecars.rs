@@ -2,7 +2,7 @@
 
 use annulus_ring::{Epoch, Incarnation, NodeId, RingName, SlotChange};
 
-use super::{Decision, change, register::registered, start::may_start};
+use super::{Decision, change, register::registered, start::may_start_changes};
 use crate::{
     model::{Change, ChangeId, ChangePhase, Event, Rejection, Requester, RingState, State},
     rules::{exclusive::check_heirs, fold},
@@ -19,6 +19,12 @@ pub(super) fn requested(
     let mut decision = change::decide(ring, requested, expected_layout_epoch)?;
     let id = ring.next_change;
     decision.events.push(Event::ChangeAttributed { id, by });
+    if by == Requester::Node
+        && matches!(requested, Change::Drain { .. })
+        && has_deploys(state, ring)
+    {
+        decision.events.push(Event::PausePassed(id));
+    }
     if by == Requester::Leader
         && state.rules().records_removals
         && let Some((node, _)) = requested.forced_removal()
@@ -28,6 +34,31 @@ pub(super) fn requested(
             .push(Event::AutoRemovalRecorded(node.clone()));
     }
     Ok(decision)
+}
+
+/// Lets the join that `decision` accepts pass a pause, if its node left because it was stopping.
+pub(super) fn mark_rejoin(
+    state: &State,
+    ring: &RingState,
+    change: &Change,
+    decision: Decision,
+) -> Decision {
+    let Change::Join { node, .. } = change else {
+        return decision;
+    };
+    let mut newest_first = ring.changes.values().rev();
+    let departure = newest_first.find(|record| {
+        record.change.vacates() == Some(node)
+            && (record.phase == ChangePhase::Done || !record.phase.ended())
+    });
+    match has_deploys(state, ring) && departure.is_some_and(|record| record.passes_pause) {
+        true => change::mark(decision, Event::PausePassed),
+        false => decision,
+    }
+}
+
+fn has_deploys(state: &State, ring: &RingState) -> bool {
+    state.rules().deploys_pass_pause && ring.capabilities().has_leases
 }
 
 /// Decides [`crate::RingCommand::RenewTerms`].
@@ -78,7 +109,7 @@ pub(super) fn evacuate(
     changes: &[ChangeId],
     lists: &[SlotChange],
 ) -> Result<Decision, Rejection> {
-    may_start(name, ring)?;
+    may_start_changes(name, ring, changes)?;
     let is_queued_exit = |id: &ChangeId| {
         let record = ring.changes.get(id);
         record.is_some_and(|record| {

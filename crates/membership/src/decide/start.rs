@@ -19,7 +19,7 @@ pub(super) fn decide(
     base_layout_epoch: Epoch,
     lists: &[SlotChange],
 ) -> Result<Decision, Rejection> {
-    may_start(name, ring)?;
+    may_start_changes(name, ring, changes)?;
     let all = fold::fold(ring);
     let fold = match changes {
         [] if !lists.is_empty() && all.accepted.is_empty() && all.refused.is_empty() => {
@@ -77,10 +77,21 @@ pub(super) fn realign(
 
 /// Checks that the ring is bootstrapped, not paused, and has no running transition or batch.
 pub(super) fn may_start(name: &RingName, ring: &RingState) -> Result<(), Rejection> {
+    may_start_changes(name, ring, &[])
+}
+
+/// As [`may_start`], but `changes` may pass the pause.
+pub(super) fn may_start_changes(
+    name: &RingName,
+    ring: &RingState,
+    changes: &[ChangeId],
+) -> Result<(), Rejection> {
     if !ring.founded {
         return Err(Rejection::NotFounded { ring: name.clone() });
     }
-    super::suspension::moves(ring)?;
+    if !ring.pass_pause(changes) {
+        super::suspension::moves(ring)?;
+    }
     if let Some(transition) = &ring.transition {
         return Err(Rejection::TransitionRuns {
             transition: transition.id,

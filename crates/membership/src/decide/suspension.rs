@@ -20,6 +20,14 @@ pub(super) fn moves(ring: &RingState) -> Result<(), Rejection> {
     }
 }
 
+/// As [`moves`], for a step of the running transition.
+pub(super) fn continues(ring: &RingState) -> Result<(), Rejection> {
+    match ring.is_transition_paused() {
+        true => moves(ring),
+        false => Ok(()),
+    }
+}
+
 /// Rejects a command that deletes data while deletion is on hold.
 pub(super) fn deletes(ring: &RingState) -> Result<(), Rejection> {
     match &ring.held {

@@ -21,6 +21,7 @@ impl RingState {
             cold: None,
             accepts_unreadable: false,
             keeps_foreign_keys: false,
+            passes_pause: false,
             unreadable_on: None,
             drop_cause: None,
         };

@@ -2,7 +2,9 @@
 
 use annulus_ring::{Step, TransitionId};
 
-use crate::model::{ChangePhase, Conversion, Event, Recovery, RingState, StateLoss, Suspension};
+use crate::model::{
+    ChangePhase, Conversion, Event, Loss, Recovery, RingState, StateLoss, Suspension,
+};
 
 impl RingState {
     /// Applies one event. If the entry publishes a snapshot, `self.epoch` is already the new epoch.
@@ -44,6 +46,14 @@ impl RingState {
                     registered.service.clone_from(service);
                 }
             }
+            Event::LossSet(node, birth, report) => {
+                self.losses.retain(|loss| !loss.is_from(node, *birth));
+                self.losses.extend(report.clone().map(|report| Loss {
+                    node: node.clone(),
+                    birth: *birth,
+                    report,
+                }));
+            }
             Event::KeepOnRestartSet(node, keeps) => {
                 if let Some(registered) = self.registered_mut(node) {
                     registered.keeps_on_restart = *keeps;
@@ -74,6 +84,11 @@ impl RingState {
             Event::ForeignKeysKept(id) => {
                 if let Some(record) = self.changes.get_mut(id) {
                     record.keeps_foreign_keys = true;
+                }
+            }
+            Event::PausePassed(id) => {
+                if let Some(record) = self.changes.get_mut(id) {
+                    record.passes_pause = true;
                 }
             }
             Event::UnreadableFound(id, node, cause) => {

@@ -186,6 +186,15 @@ pub enum RingCommand {
         /// Whether it keeps them.
         keeps: bool,
     },
+    /// Stores, replaces or clears a data directory's report of lost records.
+    SetLoss {
+        /// The node.
+        node: NodeId,
+        /// The ID of the directory.
+        birth: Birth,
+        /// `None` clears the report.
+        report: Option<String>,
+    },
     /// Queues an operator's change.
     Change {
         /// The requested change.

@@ -61,6 +61,8 @@ pub enum Event {
     },
     /// A node began or ceased to keep its entries across a restart.
     KeepOnRestartSet(NodeId, bool),
+    /// A data directory's report of lost records was stored or cleared.
+    LossSet(NodeId, super::Birth, Option<String>),
     /// The ring was bootstrapped.
     Founded {
         /// The initial members.
@@ -188,6 +190,8 @@ pub enum Event {
     UnreadableAccepted(ChangeId),
     /// The join must not delete keys that its node holds.
     ForeignKeysKept(ChangeId),
+    /// The change that was just accepted may run during a pause.
+    PausePassed(ChangeId),
     /// The leader aborted a change, because this node has dropped an entry. Without a cause, it cannot read it.
     UnreadableFound(ChangeId, NodeId, Option<balance::Cause>),
     /// A new replica became the owner of switched slots.
@@ -457,10 +461,12 @@ impl Event {
             | Self::AutoRemovalRecorded(_)
             | Self::SelfServiceSet(_)
             | Self::KeepOnRestartSet(..)
+            | Self::LossSet(..)
             | Self::StateLost { .. }
             | Self::ColdRecorded(..)
             | Self::UnreadableAccepted(_)
             | Self::ForeignKeysKept(_)
+            | Self::PausePassed(_)
             | Self::UnreadableFound(..)
             | Self::ServerRetired { .. }
             | Self::Recorded { .. }

@@ -16,6 +16,7 @@ pub(crate) mod hash;
 pub mod json;
 pub(crate) mod limits;
 mod liveness;
+mod losses;
 pub(crate) mod members;
 mod operations;
 pub mod outcome;
@@ -44,6 +45,7 @@ pub use self::{
     hash::HashCache,
     limits::*,
     liveness::{DOWN_MS, LIVENESS_MS, Liveness, SUSPECT_MS},
+    losses::{Loss, MAX_LOSSES},
     members::Members,
     operations::{Chain, Conversion, Coordinates, Cutover, Part, Recovery, Repartition},
     outcome::{Applied, Effect, Outcome},

@@ -110,6 +110,9 @@ pub struct RingState {
     /// The latest automatic removals, oldest first; at most [`crate::MAX_AUTO_REMOVALS`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub auto_removals: Vec<super::AutoRemoval>,
+    /// The members' reports of lost records, oldest first; at most [`crate::MAX_LOSSES`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub losses: Vec<super::Loss>,
     /// Set while deletion is on hold.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<Suspension>,
@@ -316,6 +319,9 @@ pub struct ChangeRecord {
     /// On a cache ring: whether the join's `accept` covers only its placement.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_foreign_keys: bool,
+    /// On an exclusive ring: whether the change belongs to a deploy, and so runs even during a pause.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub passes_pause: bool,
     /// The node that dropped an entry, if the leader aborted the change for that reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreadable_on: Option<NodeId>,
@@ -577,6 +583,7 @@ impl RingState {
             paused: None,
             auto_remove_ms: None,
             auto_removals: Vec::new(),
+            losses: Vec::new(),
             held: None,
             pins: Pins::default(),
             maintenance: BTreeMap::new(),

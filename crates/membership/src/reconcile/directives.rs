@@ -131,7 +131,7 @@ pub fn directive(
         joint: own.map_or_else(Vec::new, |own| joint(ring, reports, assignments.joint(own))),
         verify: own.map_or(&[][..], |own| assignments.verify(own)).to_vec(),
         permits: assignments.permits(node).to_vec(),
-        paused: ring.paused.is_some(),
+        paused: ring.is_transition_paused(),
         is_ring_compared: reports.is_compared(ring),
         samples_sizes: ring.balances_by_copying() && ring.balance.settings.mode != Mode::Off,
     }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{cannot_adopt, roster::Roster};
 use crate::model::{
-    Chain, ChangeId, ChangeRecord, Conversion, Cutover, Pins, PlanId, Rejection, Repartition,
+    Chain, ChangeId, ChangeRecord, Conversion, Cutover, Loss, Pins, PlanId, Rejection, Repartition,
     RetainedCopies, RingConfig, RingState, TransitionState,
     balance::{self, Balance},
     refill::Refills,
@@ -69,6 +69,8 @@ struct Manifest {
     /// Only whether refills are supported, and which replicas wait for one.
     #[serde(default, skip_serializing_if = "Refills::is_unused")]
     refills: Refills,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    losses: Vec<Loss>,
 }
 
 /// Node, incarnation, session, the epoch that ended it, and the gaps between successive slots.
@@ -153,6 +155,7 @@ impl RingState {
             last_transition: self.last_transition,
             retained: self.retained.iter().map(Retained::from).collect(),
             auto_remove_ms: self.auto_remove_ms,
+            losses: self.losses.clone(),
             self_service: self.sidecars.self_service,
             pins: self.pins.clone(),
             last_plan: self.last_plan,
@@ -233,6 +236,7 @@ impl HeldView {
             paused: None,
             auto_remove_ms: manifest.auto_remove_ms,
             auto_removals: Vec::new(),
+            losses: manifest.losses,
             sidecars: crate::model::Sidecars {
                 self_service: manifest.self_service,
                 ..Default::default()

@@ -26,9 +26,22 @@ pub struct Gaps {
     pub dropped: BTreeSet<Slot>,
     /// Whether it has evicted keys, which may be of any slot.
     pub has_evicted: bool,
+    /// The size in bytes at which it evicts keys, if known.
+    pub memory_limit: Option<u64>,
 }
 
 impl Gaps {
+    fn is_empty(&self) -> bool {
+        let slots = [
+            &self.wanted,
+            &self.offered,
+            &self.skipped,
+            &self.unsent,
+            &self.dropped,
+        ];
+        !self.has_evicted && slots.iter().all(|slots| slots.is_empty())
+    }
+
     fn lacks(&self, slot: Slot) -> bool {
         [&self.wanted, &self.skipped, &self.dropped]
             .iter()
@@ -48,7 +61,17 @@ impl Gaps {
     pub(crate) fn is_worse_than(&self, holder: &Self, slot: Slot) -> bool {
         holder.unsent.contains(&slot)
             || (self.skipped.contains(&slot) && !holder.skipped.contains(&slot))
-            || (self.has_evicted && !holder.has_evicted)
+            || self.evicts_more_than(holder)
+    }
+
+    /// Whether this replica has evicted keys that `holder` would keep. With as much memory, it evicts only what the
+    /// cache would evict anyway.
+    fn evicts_more_than(&self, holder: &Self) -> bool {
+        let is_smaller = match (self.memory_limit, holder.memory_limit) {
+            (Some(own), Some(other)) => own < other,
+            _ => !holder.has_evicted,
+        };
+        self.has_evicted && is_smaller
     }
 }
 
@@ -142,6 +165,7 @@ type ByMember = BTreeMap<(Handle, Gap), Vec<Slot>>;
 /// The gaps of the members that are up. Empty on a ring that refills no replicas.
 pub(crate) struct RingGaps<'a> {
     ring: &'a RingState,
+    reports: &'a Reports,
     members: BTreeMap<Handle, &'a Gaps>,
 }
 
@@ -157,9 +181,13 @@ impl<'a> RingGaps<'a> {
                     &current(ring, reports, &member.node_id)?.gaps,
                 ))
             })
-            .filter(|(_, gaps)| **gaps != Gaps::default())
+            .filter(|(_, gaps)| !gaps.is_empty())
             .collect();
-        Self { ring, members }
+        Self {
+            ring,
+            reports,
+            members,
+        }
     }
 
     /// The slots for which some member asks for a refill.
@@ -269,10 +297,12 @@ impl<'a> RingGaps<'a> {
         self.worst(member, slot) == Some(Gap::Uncopied)
     }
 
-    /// Whether another replica of `slot` than `member` has evicted keys.
+    /// Whether another replica of `slot` than `member` has evicted keys that `member` would keep.
     pub(crate) fn has_evicting_peer(&self, member: Handle, slot: Slot) -> bool {
+        let unreported = Gaps::default();
+        let holder = of(self.ring, self.reports, member).unwrap_or(&unreported);
         let mut readers = self.readers(slot).into_iter();
-        readers.any(|peer| peer != member && self.has(peer, |gaps| gaps.has_evicted))
+        readers.any(|peer| peer != member && self.has(peer, |gaps| gaps.evicts_more_than(holder)))
     }
 
     /// The slots in which the owner has keys that were not copied to some replica, or in which a replica has evicted

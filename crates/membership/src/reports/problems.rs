@@ -67,6 +67,17 @@ impl Reports {
         self.problems.get(node).map(|(problem, _)| problem)
     }
 
+    /// The nodes whose last message had a problem.
+    pub(crate) fn with_problems(&self) -> impl Iterator<Item = &NodeId> {
+        self.problems.keys()
+    }
+
+    /// Whether a connected node reports lost records.
+    pub(crate) fn reports_loss(&self, node: &NodeId) -> bool {
+        self.problem(node)
+            .is_some_and(|problem| problem.data_loss.is_some())
+    }
+
     /// How long a node has reported that its store is down, in ms.
     pub(crate) fn store_down_ms(&self, node: &NodeId, now_ms: u64) -> Option<u64> {
         let (problem, since_ms) = self.problems.get(node)?;

@@ -83,15 +83,25 @@ impl StoreProbes {
             })
     }
 
+    /// Whether a mover has recently connected to `member`.
+    #[must_use]
+    pub fn has_reached(&self, member: &Member, now_ms: u64) -> bool {
+        self.current(member, now_ms)
+            .any(|probe| probe.error.is_none())
+    }
+
     /// One of the failures to reach `member`, unless a mover has reached it.
     pub(crate) fn error(&self, member: &Member, now_ms: u64) -> Option<&str> {
-        let rounds = self.0.values();
-        let errors: Option<Vec<&str>> = rounds
-            .filter(|round| now_ms.saturating_sub(round.at_ms) < STORE_PROBE_TTL_MS)
+        let probes = self.current(member, now_ms);
+        let errors: Option<Vec<&str>> = probes.map(|probe| probe.error.as_deref()).collect();
+        errors?.first().copied()
+    }
+
+    fn current<'a>(&'a self, member: &Member, now_ms: u64) -> impl Iterator<Item = &'a StoreProbe> {
+        self.0
+            .values()
+            .filter(move |round| now_ms.saturating_sub(round.at_ms) < STORE_PROBE_TTL_MS)
             .filter_map(|round| round.results.get(&member.node_id))
             .filter(|probe| probe.address == member.endpoint)
-            .map(|probe| probe.error.as_deref())
-            .collect();
-        errors?.first().copied()
     }
 }

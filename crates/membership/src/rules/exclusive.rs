@@ -97,6 +97,28 @@ impl RingState {
         }
     }
 
+    /// Whether there are `changes`, and all of them may run during a pause.
+    pub(crate) fn pass_pause(&self, changes: &[ChangeId]) -> bool {
+        let passes = |id| {
+            self.changes
+                .get(id)
+                .is_some_and(|record| record.passes_pause)
+        };
+        !changes.is_empty() && changes.iter().all(passes)
+    }
+
+    /// Whether a pause stops the running transition, or the ring is paused and has none. A transition that has
+    /// switched moves nothing more, so it may end for the sake of a deploy.
+    pub(crate) fn is_transition_paused(&self) -> bool {
+        let goes_on = |transition: &TransitionState| {
+            let mut open = self.open_changes();
+            self.pass_pause(&transition.changes)
+                || (transition.step >= Step::Switched
+                    && open.any(|(_, record)| record.passes_pause))
+        };
+        self.paused.is_some() && !self.transition.as_ref().is_some_and(goes_on)
+    }
+
     /// The open automatic removal of an exclusive ring's member. Aborting it is safe, because the entry that gives
     /// the member's slots away also ends it.
     #[must_use]

@@ -130,6 +130,8 @@ pub(crate) struct Rules {
     /// Whether moves outside maintenance pass over a new owner to which they keep failing, and the end of a
     /// maintenance cancels its handovers.
     pub(crate) passes_over_heirs: bool,
+    /// Whether a stopping node's drain and its next join may run while their exclusive ring is paused.
+    pub(crate) deploys_pass_pause: bool,
     /// The stored reason for the pause and the deletion hold of a ring that has just been recovered.
     pub(crate) recovery_reason: fn(&RingState) -> &'static str,
 }
@@ -172,6 +174,7 @@ const LEVEL_1: Rules = Rules {
     keeps_finished_slots: false,
     publishes_received: false,
     passes_over_heirs: false,
+    deploys_pass_pause: false,
     recovery_reason: recovered,
 };
 /// Released in 0.1.1. Do not edit.
@@ -228,7 +231,10 @@ const LEVEL_8: Rules = Rules {
     ..LEVEL_7
 };
 /// Not released yet.
-const LEVEL_9: Rules = LEVEL_8;
+const LEVEL_9: Rules = Rules {
+    deploys_pass_pause: true,
+    ..LEVEL_8
+};
 
 const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [
     LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7, LEVEL_8, LEVEL_9,
@@ -294,12 +300,16 @@ impl Command {
     }
 }
 
+/// The level from which a ring stores its members' reports of lost records.
+pub(crate) const KEEPS_LOSSES: FeatureLevel = FeatureLevel(9);
+
 impl RingCommand {
     /// No wildcard arm: a new command does not compile until it has a level.
     fn level(&self) -> FeatureLevel {
         match self {
             Self::Change { change, .. } | Self::ChangeBySteps { change, .. } => change.level(),
             Self::External(command) => command.level(),
+            Self::SetLoss { .. } => KEEPS_LOSSES,
             Self::AbortUnreadable { cause: Some(_), .. }
             | Self::Refill(crate::model::refill::RefillCommand::EnableWithoutWarmUp) => {
                 FeatureLevel(8)

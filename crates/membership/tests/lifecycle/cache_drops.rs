@@ -203,6 +203,26 @@ fn an_eviction_aborts_a_change_only_on_a_node_that_receives_slots() {
 }
 
 #[test]
+fn an_eviction_aborts_a_change_only_on_a_node_with_less_memory_for_each_slot() {
+    for (limit, phase) in [(100, ChangePhase::Aborted), (1_000, ChangePhase::Done)] {
+        let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);
+        let join = world.join("x").unwrap();
+        reach(&mut world, Step::Copying);
+        cannot_read(&mut world, "x", 0, 0);
+        for node in world.nodes.values_mut() {
+            node.entries.get_or_insert_default().gaps.memory_limit = Some(1_000);
+        }
+        let node = world.nodes.get_mut(&id("x")).unwrap();
+        node.entries.get_or_insert_default().gaps.memory_limit = Some(limit);
+        let loss = node.warm_up_loss.as_mut().unwrap();
+        (loss.skipped_entries, loss.dropped.evicted) = (1, 1);
+        world.nodes_act();
+        world.run_to_rest();
+        assert_eq!(world.ring_state().changes[&join].phase, phase);
+    }
+}
+
+#[test]
 fn a_full_member_does_not_abort_the_join_that_relieves_it() {
     let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);
     let join = world.join("x").unwrap();

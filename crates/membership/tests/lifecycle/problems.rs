@@ -3,7 +3,7 @@
 use annulus_membership::SlotTotals;
 use annulus_membership::{
     WarmUp,
-    condition::{Code, conditions},
+    condition::{Code, conditions, stored_losses},
     reports::{Problem, Severity},
     waiting_for,
 };
@@ -104,4 +104,45 @@ fn a_node_whose_store_is_down_can_be_drained() {
     world.drain("a").unwrap();
     run(&mut world, 60);
     assert_eq!(world.ring_state().members.len(), 1);
+}
+
+#[test]
+fn a_report_of_lost_records_stays_until_its_own_directory_withdraws_it() {
+    let mut world = World::new(World::config(4, 3));
+    for node in ["a", "b", "c", "d"] {
+        world.agent(node, node, 100);
+    }
+    world.found(&["a", "b", "c", "d"], true).unwrap();
+    world.run_to_rest();
+    let node = NodeId::new("a").unwrap();
+    let loses = |world: &mut World| {
+        let problem = Problem {
+            data_loss: Some("slot 3".to_owned()),
+            severity: Severity::Warning,
+            message: "slot 3".to_owned(),
+        };
+        world
+            .reports
+            .set_problem(&node, Some(problem), world.now_ms);
+        run(world, 1);
+    };
+    let shown = |world: &World| {
+        let found = stored_losses(world.ring_state(), Some(&world.reports));
+        Vec::from_iter(found.iter().map(ToString::to_string))
+    };
+
+    loses(&mut world);
+    assert_eq!(world.ring_state().losses.len(), 1);
+    assert_eq!(shown(&world), [""; 0], "the node's status has the report");
+    report(&mut world, "a", None);
+    run(&mut world, 1);
+    assert_eq!(world.ring_state().losses, []);
+
+    loses(&mut world);
+    world.drain("a").unwrap();
+    world.run_to_rest();
+    world.new_leader();
+    run(&mut world, 5);
+    let expected = "a may have lost acknowledged writes, as it last reported: slot 3";
+    assert_eq!(shown(&world), [expected]);
 }

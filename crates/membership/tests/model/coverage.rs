@@ -31,7 +31,7 @@ const UNREACHABLE: &[(&str, &str)] = &[
 const NEVER_ACCEPTED: &[(&str, &str)] = &[];
 
 /// Commands and rejections that the main run leaves to the restore and balancer episodes, to the models of
-/// exclusive and external rings, to `tests/lifecycle/{audit,auto_removals,cache_balance,cache_drops,cache_faults,exclusive,foreign_keys,recovery,refill,salvage,warm_up}.rs`, and to the API's handshake.
+/// exclusive and external rings, to `tests/lifecycle/{audit,auto_removals,cache_balance,cache_drops,cache_faults,exclusive,foreign_keys,problems,recovery,refill,salvage,warm_up}.rs`, and to the API's handshake.
 const TESTED_ELSEWHERE: &str = "RetireServer SetTimes Forget Delete BeginRecovery Adopt Recovering \
     NotRecovering NodesAbsent CannotAdopt AbandonedHistory RingDeleted RingHasMembers StillMember \
     UnknownNode TimeTooLong Audited Record RevokeIdentity RestoreIdentity LocksOut TooManyRevoked \
@@ -40,7 +40,7 @@ const TESTED_ELSEWHERE: &str = "RetireServer SetTimes Forget Delete BeginRecover
     Requested SetSelfService RenewTerms Evacuate RecordCold Refill Salvage RestoresEmptiedNode \
     External NotForExternal NotExternal AddressDiffers AlreadyDeclared StopUnconfirmed StillOwner \
     NotReplica StaleTerm UnknownMove TaskUnavailable StaleToken BadTask BadMap SetWarmUp SetKeepOnRestart \
-    RequestIdReused";
+    RequestIdReused SetLoss";
 
 fn is_required(name: &str) -> bool {
     !TESTED_ELSEWHERE.split(' ').any(|other| other == name)

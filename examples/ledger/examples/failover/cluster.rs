@@ -43,7 +43,7 @@ impl Cluster {
         // The soak is 10 minutes by default.
         let create = v1::CreateRingRequest {
             ring: RING.to_owned(),
-            hash_tags: true,
+            hash_tags: Some(true),
             slot_bits: 6,
             soak_ms: Some(1_000),
             ..Default::default()

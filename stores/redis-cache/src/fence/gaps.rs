@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{FENCE_KEY, Fence, Fields, Refill, State};
 use crate::{
     client::is_down,
-    server::{Server, ServerError},
+    server::{Inspection, Server, ServerError},
 };
 
 /// The fence's field for the marks.
@@ -297,7 +297,7 @@ impl Gaps {
         }
     }
 
-    pub(super) fn report(&self, view: &NodeView, has_evicted: bool) -> ReplicaGaps {
+    pub(super) fn report(&self, view: &NodeView, server: Option<&Inspection>) -> ReplicaGaps {
         let is_copying = |slot| view.step() < Some(Step::CatchingUp) && is_incoming(view, slot);
         let is_final = |slot: &Slot| is_replicated(view, *slot) && !is_copying(*slot);
         let slots = |mark| self.slots(mark).filter(is_final);
@@ -309,7 +309,8 @@ impl Gaps {
             skipped: skipped.map(|slot| slot.0).collect(),
             unsent: numbers(Mark::Unsent),
             dropped: numbers(Mark::Dropped),
-            has_evicted,
+            has_evicted: server.is_some_and(|server| server.evicted_keys > 0),
+            memory_limit_bytes: server.map_or(0, |server| server.memory_limit),
         }
     }
 }

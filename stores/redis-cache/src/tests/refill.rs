@@ -255,7 +255,11 @@ fn a_deletion_that_is_too_late_to_order_is_reported_if_it_removes_a_value() {
 fn a_gap_outlasts_its_agent_and_asks_for_one_refill() {
     let ring = Ring::new(&[B, A]);
     let (mut a, slot) = (Replica::bootstrap(&ring), ring.lookup.slot(b"k").0);
-    assert_eq!(a.gaps(), ReplicaGaps::default());
+    let none = ReplicaGaps {
+        memory_limit_bytes: u64::MAX,
+        ..ReplicaGaps::default()
+    };
+    assert_eq!(a.gaps(), none);
     a.node.write(&ring, "k", "v", "-1").unwrap();
     assert!(a.gaps().wanted.is_empty());
     a.fence = Fence::new(a.node.redis.dir.path());
@@ -273,7 +277,7 @@ fn a_gap_outlasts_its_agent_and_asks_for_one_refill() {
     let expected = ReplicaGaps {
         skipped: vec![slot],
         dropped: vec![slot],
-        ..ReplicaGaps::default()
+        ..none
     };
     assert_eq!(a.gaps(), expected);
 }

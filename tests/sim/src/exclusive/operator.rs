@@ -91,7 +91,7 @@ async fn bootstrap(admin: &Admin, servers: Vec<(u64, Endpoint)>, mode: Mode, sha
         // The shortest window keeps runs short, but only the default promises to outlast an election.
         safety_window_ms: Some(if mode == Mode::Calm { 10_000 } else { 5_000 }),
         warm_up: Some(v1::WarmUp {
-            limit_ms: 20_000,
+            limit_ms: Some(20_000),
             hit_ratio_permille: 0,
         }),
         ..v1::CreateRingRequest::default()

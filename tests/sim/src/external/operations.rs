@@ -282,7 +282,7 @@ impl Driver {
                     request_id,
                     ring: admin.ring.to_string(),
                     node: node.clone(),
-                    down,
+                    down: Some(down),
                 };
                 admin.client.set_availability(request).await.map(drop)
             },

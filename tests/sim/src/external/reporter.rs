@@ -56,7 +56,7 @@ impl Reporter {
                 request_id: self.client.request_id(),
                 ring: self.plan.ring.to_string(),
                 node: node.clone(),
-                down,
+                down: Some(down),
             };
             let result = self.client.set_availability(request).await;
             self.log(&format!("{node} down: {down}"), &result);

@@ -249,39 +249,39 @@ requests! {
         kind, layout, tokens, slot_bits, rf, w, r, hash, seed, soak_ms, grace_ms, warm_up,
         serve_when_isolated, safety_window_ms, hash_tags, exclusive, external, recover, accept
     }
-    FoundRingRequest in ring { accept, map, nodes }
-    ConvertRequest in ring { hash, seed, layout, tokens, double, ignore_space, accept }
+    FoundRingRequest in ring { accept, accept_risks, map, nodes }
+    ConvertRequest in ring { hash, seed, layout, tokens, double, ignore_space, accept, accept_risks }
     AbortRepartitionRequest in ring {}
     AdoptRingRequest in ring { dry_run, absent, stopped, lost, surveys, accept }
     BeginRecoveryRequest in ring { generation }
     DeleteRingRequest in ring { force }
-    SetReplicationRequest in ring { rf, w, r, accept }
+    SetReplicationRequest in ring { rf, w, r, accept, accept_risks }
     SetLivenessRequest in ring { suspect_ms, down_ms }
     SetRetentionRequest in ring { soak_ms, grace_ms }
     SetWarmUpRequest in ring { warm_up or "off" }
     AutoRemoveRequest in ring { after_ms or "never", accept }
     DiscardRetainedRequest in ring { node }
-    PinRequest in ring { node, owner, slots, accept }
-    UnpinRequest in ring { node, slots or "all", accept }
+    PinRequest in ring { node, owner, slots, accept, accept_risks }
+    UnpinRequest in ring { node, slots or "all", accept, accept_risks }
     DeclareNodeRequest in ring { node, address, zone, weight, old_address, stopped }
     SetAvailabilityRequest in ring { node, down or "false" }
     SetOwnerRequest in ring { node, expected_term, from, slots }
     SetMoveLimitRequest in ring { concurrent_moves }
     EvenOwnersRequest in ring {}
-    JoinNodeRequest in ring { node, zone, weight, accept, keep_keys }
-    DrainNodeRequest in ring { node, steps, on_exit, accept }
+    JoinNodeRequest in ring { node, zone, weight, accept, accept_risks, keep_keys }
+    DrainNodeRequest in ring { node, steps, on_exit, accept, accept_risks }
     SetSelfServiceRequest in ring { allowed or "false" }
-    ReplaceNodeRequest in ring { node, by, burial, accept }
-    RemoveNodeRequest in ring { node, burial, accept }
+    ReplaceNodeRequest in ring { node, by, burial, accept, accept_risks }
+    RemoveNodeRequest in ring { node, burial, accept, accept_risks }
     ForgetNodeRequest in ring { node }
-    SetWeightRequest in ring { node, weight or "0", steps, accept }
-    SetZoneRequest in ring { node, zone, accept }
-    DrainZoneRequest in ring { zone, accept }
+    SetWeightRequest in ring { node, weight or "0", steps, accept, accept_risks }
+    SetZoneRequest in ring { node, zone, accept, accept_risks }
+    DrainZoneRequest in ring { zone, accept, accept_risks }
     MaintainRequest in ring { node, for_ms or "end", accept }
     AbortChangeRequest in ring { change_id, accept }
     SettleRequest in ring {}
     MakePlanRequest in ring { changes }
-    PlanRequest in ring { plan_id, ignore_space, accept }
+    PlanRequest in ring { plan_id, ignore_space, accept, accept_risks }
 }
 
 impl Describe for v1::IdentityRequest {

@@ -97,6 +97,7 @@ pub(super) fn decide(
         | RingCommand::SetEndpoint { .. }
         | RingCommand::SetService { .. }
         | RingCommand::SetKeepOnRestart { .. }
+        | RingCommand::SetLoss { .. }
         | RingCommand::Unseal { .. }
         | RingCommand::Requeue { .. }
         | RingCommand::RenewTerms { .. }

@@ -6,7 +6,7 @@ use annulus_ring::{Candidate, Handle, List, Member, MemberState, SlotChange, Ste
 use super::start;
 use crate::{
     health::Purpose,
-    model::{ChangeId, ChangePhase, RingCommand, RingState, State, TransitionState},
+    model::{ChangeId, ChangePhase, ChangeRecord, RingCommand, RingState, State, TransitionState},
     reports::Reports,
     rules::{balancing, exclusive::may_inherit, fold, transition::soak_left_ms},
 };
@@ -20,8 +20,14 @@ const AVOID_MS: u64 = 30_000;
 
 /// The queued drains of stopping members, among the changes that may start.
 pub(super) fn queued(ring: &RingState, accepted: &[ChangeId]) -> Vec<ChangeId> {
-    let is_exit = |id: &ChangeId| ring.exiting(&ring.changes[id]).is_some();
+    let is_exit = |id: &ChangeId| exiting(ring, &ring.changes[id]).is_some();
     accepted.iter().copied().filter(is_exit).collect()
+}
+
+/// The stopping member that `record` drains, unless a pause holds that drain.
+fn exiting<'a>(ring: &'a RingState, record: &ChangeRecord) -> Option<&'a Member> {
+    ring.exiting(record)
+        .filter(|_| ring.paused.is_none() || record.passes_pause)
 }
 
 /// Stops a transition that holds up a stopping member, or starts its drain without the faulty members. The
@@ -35,14 +41,14 @@ pub(super) fn next_step(
     let held_since_ms = reports.exits.held_since_ms.take();
     let open = ring.open_changes().map(|(_, record)| record);
     let exits: Vec<_> = open
-        .filter_map(|record| Some((&record.phase, ring.exiting(record)?)))
+        .filter_map(|record| Some((&record.phase, exiting(ring, record)?)))
         .collect();
     let seen = |(_, member): &(_, &Member)| {
         let age_ms = reports.exits.age_ms(&member.node_id, now_ms);
         (member.node_id.clone(), now_ms - age_ms)
     };
     reports.exits.seen_ms = exits.iter().map(seen).collect();
-    if exits.is_empty() || ring.paused.is_some() {
+    if exits.is_empty() {
         return None;
     }
     reports

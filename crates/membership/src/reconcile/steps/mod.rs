@@ -14,6 +14,7 @@ mod external;
 pub(crate) mod failover;
 mod finish;
 mod foreign_keys;
+mod losses;
 mod meanwhile;
 mod overtaken;
 mod proven;
@@ -98,6 +99,7 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
     }
     ordered_work(state, ring, reports, now_ms)
         .or_else(|| meanwhile::rebalance(state, ring, reports, now_ms).map(Next::Propose))
+        .or_else(|| losses::next_step(state, ring, reports).map(Next::Propose))
 }
 
 /// The most urgent work that nothing more urgent holds up.
@@ -202,7 +204,7 @@ fn priority_work(
         return ControlFlow::Break(Some(command));
     }
     let rolls_back = ring.transition_at(Step::FlippingBack).is_some();
-    if ring.paused.is_some() && !rolls_back {
+    if ring.is_transition_paused() && !rolls_back && start::despite_pause(ring).is_none() {
         return ControlFlow::Break(delete::released(ring, reports));
     }
     if ring.paused.is_none()

@@ -7,7 +7,7 @@ use annulus_ring::{Handle, List, SessionId, SlotChange, place};
 use super::current;
 use crate::{
     decide::check_target,
-    model::{Change, ChangeId, ChangePhase, NodeEvidence, RingCommand, RingState},
+    model::{Change, ChangeId, ChangePhase, ChangeRecord, NodeEvidence, RingCommand, RingState},
     reports::Reports,
     rules::{chain, fold, removal},
 };
@@ -26,6 +26,19 @@ pub(super) fn waiting(ring: &RingState) -> fold::Fold {
     fold
 }
 
+/// The queued changes that may start now although the ring is paused, if any.
+pub(super) fn despite_pause(ring: &RingState) -> Option<fold::Fold> {
+    let is_due = |record: &ChangeRecord| record.passes_pause && record.phase == ChangePhase::Queued;
+    if ring.transition.is_some() || !ring.changes.values().any(is_due) {
+        return None;
+    }
+    let mut passing = waiting(ring).accepted;
+    passing.retain(|id| ring.pass_pause(&[*id]));
+    // Some may depend on a change that has to wait.
+    let passing = fold::fold_only(ring, &passing).accepted;
+    (!passing.is_empty()).then(|| fold::fold_only(ring, &passing))
+}
+
 /// Whether [`waiting`] accepts or refuses any change. Every pass asks this, so an idle ring skips the projection.
 pub(super) fn has_waiting(ring: &RingState) -> bool {
     let mut changes = ring.changes.values();
@@ -40,7 +53,10 @@ pub(super) fn has_waiting(ring: &RingState) -> bool {
 /// largest rings.
 #[must_use]
 pub fn starting(ring: &RingState) -> Option<RingCommand> {
-    let fold = waiting(ring);
+    let fold = match ring.paused {
+        Some(_) => despite_pause(ring)?,
+        None => waiting(ring),
+    };
     if ring.chain.is_some() && fold.accepted.is_empty() && fold.refused.is_empty() {
         return realign(ring);
     }

@@ -96,13 +96,51 @@ fn drop_cause(
         let own = ring.handle(node);
         slots.any(|slot| ring.sets(*slot).gainers().any(|gainer| Some(gainer) == own))
     };
+    let evicts_more =
+        || dropped.evicted > 0 && !has_as_much_memory(ring, transition, reports, node);
     if dropped.unreadable > 0 {
         Some(Cause::Unreadable)
-    } else if (dropped.full > 0 || dropped.evicted > 0) && receives() {
+    } else if (dropped.full > 0 || evicts_more()) && receives() {
         Some(Cause::Full)
     } else {
         (dropped.too_large > 0).then_some(Cause::TooLarge)
     }
+}
+
+/// Whether `node` will have as much memory for each slot as the owners of its incoming slots have now. It then evicts
+/// only what they would evict anyway. O(slots x rf).
+fn has_as_much_memory(
+    ring: &RingState,
+    transition: &TransitionState,
+    reports: &Reports,
+    node: &NodeId,
+) -> bool {
+    let Some(own) = ring.handle(node) else {
+        return false;
+    };
+    let (mut before, mut after, mut sources) = (BTreeMap::new(), 0_u128, BTreeSet::new());
+    for slot in ring.slots.slots() {
+        let old = ring.slots.list(slot);
+        for handle in old {
+            *before.entry(*handle).or_insert(0_u128) += 1;
+        }
+        let is_held = match transition.target.get(&slot) {
+            Some(new) => new.contains(&own),
+            None => old.contains(&own),
+        };
+        after += u128::from(is_held);
+        if is_held && !old.contains(&own) {
+            sources.extend(old.first().copied());
+        }
+    }
+    let limit = |handle| {
+        let report = current(ring, reports, &ring.by_handle(handle)?.node_id)?;
+        report.gaps.memory_limit.map(u128::from)
+    };
+    sources.into_iter().all(|source| {
+        let limits = limit(own).zip(limit(source));
+        limits.is_some_and(|(own, theirs)| own * before[&source] >= theirs * after)
+    })
 }
 
 /// A node that is about to get slots without their entries, because the warm-up has run out or the ring has none.

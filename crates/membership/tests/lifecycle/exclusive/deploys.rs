@@ -265,3 +265,69 @@ fn a_request_for_a_drain_does_not_mark_a_stopped_member_up() {
     ring.requests_drain("c");
     assert!(ring.is_marked_down("c"));
 }
+
+impl Ring {
+    /// Stops `node`, and starts it again with an empty directory.
+    fn redeploys(&mut self, node: &str, birth: u128) {
+        let exit = self.exits(node);
+        self.hands_over(node);
+        self.until(|ring| ring.changes[&exit].phase == ChangePhase::Done);
+        let registration = Registration {
+            node: id(node),
+            birth: Birth(birth),
+            endpoint: Endpoint::new(format!("{node}:1")).unwrap(),
+            zone: Zone::new("z").unwrap(),
+            weight: Weight::new(100).unwrap(),
+        };
+        self.propose(RingCommand::Register(registration)).unwrap();
+        let incarnation = self.get().registered(&id(node)).unwrap().incarnation;
+        let epoch = self.get().epoch;
+        self.reports
+            .hello(id(node), incarnation, true, epoch, self.now_ms);
+        let rejoin = self.change(Change::Join {
+            node: id(node),
+            zone: None,
+            weight: None,
+            accept: false,
+        });
+        self.until(|ring| ring.changes[&rejoin].phase == ChangePhase::Done);
+    }
+}
+
+#[test]
+fn a_deploy_of_every_instance_passes_a_pause_that_holds_other_changes() {
+    for stage in ["queued", "half done", "switched"] {
+        let mut ring = Ring::new();
+        let held = match stage {
+            "half done" => ring.half_done(join()),
+            _ => ring.change(join()),
+        };
+        if stage == "switched" {
+            ring.until(|ring| {
+                ring.transition
+                    .as_ref()
+                    .is_some_and(|running| running.step == Step::Switched)
+            });
+        }
+        ring.pause();
+        for (birth, node) in (10..).zip(["a", "b", "c"]) {
+            ring.redeploys(node, birth);
+            assert!(ring.get().owned_count(&id(node)) > 0, "{stage}");
+        }
+        assert!(ring.get().sidecars.losses.is_empty(), "{stage}");
+        if stage == "queued" {
+            assert_eq!(ring.get().changes[&held].phase, ChangePhase::Queued);
+        }
+        ring.propose(RingCommand::Pause { reason: None }).unwrap();
+        ring.ends_with(&["a", "b", "c", "d"]);
+    }
+}
+
+#[test]
+fn a_pause_holds_a_stopping_nodes_drain_at_level_8() {
+    let mut ring = Ring::at_level(FeatureLevel(8));
+    ring.pause();
+    let exit = ring.exits("a");
+    (0..20).for_each(|_| ring.round());
+    assert_eq!(ring.get().changes[&exit].phase, ChangePhase::Queued);
+}
