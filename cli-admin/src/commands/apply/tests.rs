@@ -242,7 +242,10 @@ fn the_redis_key_stands_for_the_settings_that_the_file_omits() {
         let (request, found) = creation(&file, false).expect("valid");
         assert!(request.hash_tags());
         assert_eq!((request.kind.as_str(), request.rf), ("cache", rf));
-        assert_eq!(request.warm_up.map(|it| it.limit_ms()), warm_up_ms);
+        assert_eq!(
+            request.warm_up.map(|warm_up| warm_up.limit_ms()),
+            warm_up_ms
+        );
         assert_eq!(found.times.auto_remove, removal);
     }
 }

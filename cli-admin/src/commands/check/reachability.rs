@@ -56,11 +56,10 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> (Check, Vec<Unreachabl
             });
         }
     }
-    let probes = probes.into_iter();
-    let probes =
-        Vec::from_iter(probes.map(|(ring, node, at)| async move {
-            (ring, node, at, connect(&node.endpoint).await)
-        }));
+    let probes: Vec<_> = probes
+        .into_iter()
+        .map(|(ring, node, at)| async move { (ring, node, at, connect(&node.endpoint).await) })
+        .collect();
     let results: Vec<_> = stream::iter(probes)
         .buffered(CONCURRENT_PROBES)
         .collect()
@@ -109,7 +108,7 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> (Check, Vec<Unreachabl
         check
             .members
             .iter()
-            .filter(|one| one.reach == reach)
+            .filter(|member| member.reach == reach)
             .count()
     };
     let [up, maintained, unknown] = [Reach::Up, Reach::Maintenance, Reach::Unknown].map(count);

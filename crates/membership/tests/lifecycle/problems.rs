@@ -128,7 +128,7 @@ fn a_report_of_lost_records_stays_until_its_own_directory_withdraws_it() {
     };
     let shown = |world: &World| {
         let found = stored_losses(world.ring_state(), Some(&world.reports));
-        Vec::from_iter(found.iter().map(ToString::to_string))
+        found.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
 
     loses(&mut world);

@@ -71,9 +71,12 @@ async fn an_audit_tells_a_wiped_store_from_one_that_has_records_or_cannot_say() 
         // A higher token would stop the running moves.
         let script = format!(r#"grep -q '"generation":0,"counter":0' || exit 9; {script}"#);
         let findings = shell(&script).audit(&audit).await;
-        let found = Vec::from_iter(findings.iter().map(|one| (one.node.as_str(), one.diverged)));
-        let expected = Vec::from_iter(has_diverged.map(|diverged| ("owner", diverged)));
-        assert_eq!(found, expected, "{script}");
+        let found: Vec<_> = findings
+            .iter()
+            .map(|finding| (finding.node.as_str(), finding.diverged))
+            .collect();
+        let expected = has_diverged.map(|diverged| ("owner", diverged));
+        assert_eq!(found, expected.as_slice(), "{script}");
     }
 }
 
