@@ -176,7 +176,8 @@ test('the dashboard', async (t) => {
 
   await step('follows a repartition', async () => {
     await open('Overview');
-    // The throttle of n7 makes the copy last until the pause.
+    // A pause lets the batches in flight finish. With this much data, n7's throttle makes them outlast any wait here.
+    await cluster.run('kv load users --count 600 --value-bytes 30000');
     await cluster.run('ring convert users --seed 7 --detach');
     await cluster.run('ring pause users --reason test`s');
     await shows(card('Health'), 'paused: test`s');
