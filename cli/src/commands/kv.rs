@@ -209,7 +209,10 @@ pub fn failure(error: Error) -> Failure {
     let next = "`annulus status` shows node health and running changes";
     match &error {
         Error::Limit(_) => Failure::usage(error, "use a key and value within the size limits"),
-        Error::Unknown(_) => Failure::unknown(error, "read the key to see whether it was written"),
+        Error::Unknown(_) => Failure::unknown(
+            error,
+            "retry if the write is safe to apply twice; it may still take effect, even if a read does not show it",
+        ),
         Error::Refused(annulus_client::Error::Failed { .. }) => Failure::refused(error, ""),
         Error::RefusedWrite { .. } if !error.is_retryable() => Failure::refused(error, ""),
         Error::Refused(annulus_client::Error::Lookup(LookupError::NoOwner(_))) => {

@@ -16,6 +16,8 @@ pub(crate) const WRONG_NODE: &str = "WrongNode";
 pub(crate) const RENUMBERED: &str = "Renumbered";
 /// The error name for a key or tag that an import leaves alone, because it has changed since the import began.
 pub(crate) const CHANGED: &str = "Changed";
+/// The name of the refusal of an import that has lasted until its slot collected newer tombstones.
+pub(crate) const DELETIONS_FORGOTTEN: &str = "DeletionsForgotten";
 
 /// Why a request was not served. Every cause but [`Cause::Unknown`] means that it had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -491,7 +491,7 @@ fn import_failure(file: &Path, error: BackupError, written: Totals) -> Failure {
             "{cause}; at least {} keys were imported",
             grouped(written.keys)
         ),
-        "imported keys remain, and a partly imported tag refuses transactions; fix the cause, and repeat the import with --overwrite",
+        "imported keys remain, and a partly imported tag refuses transactions; to finish, repeat the import with --overwrite, which also undoes what applications have written or deleted of the file's keys",
     )
 }
 

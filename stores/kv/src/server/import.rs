@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use annulus_agent::{
     guard::{Intent, Place, Stamp},
-    store::Record,
+    store::{Copy, RangeStore as _, Record},
 };
 use annulus_ring::Position;
 use tokio::time::Instant;
 
 use crate::{
-    refused::{CHANGED, Cause, Refused},
+    refused::{CHANGED, Cause, DELETIONS_FORGOTTEN, Refused},
     server::{
         full_peers::Kind,
         node::Node,
@@ -24,6 +24,18 @@ fn has_changed(record: &Record, (_, value): &Item, empty_at: Position) -> bool {
         Some(_) => record.value != *value,
         None => record.version > empty_at,
     }
+}
+
+/// Fails if a key without a record may have been deleted since its slot was `empty_at`.
+pub(crate) fn check_remembers_deletions(
+    collected: Option<Position>,
+    empty_at: Position,
+) -> Result<(), Cause> {
+    if collected <= Some(empty_at) {
+        return Ok(());
+    }
+    let message = "the import has outlasted the ring's grace period, so the node cannot tell which keys were deleted meanwhile";
+    Err(Cause::invalid(DELETIONS_FORGOTTEN, message))
 }
 
 impl Node {
@@ -45,10 +57,14 @@ impl Node {
             .ok_or_else(|| Cause::Stale { nodes: Vec::new() }.at(epoch))?;
         let read = self.store.read(move |store| {
             let records = keys.iter().map(|key| store.get(slot, key));
-            records.collect::<Result<Vec<_>, _>>()
+            let records = records.collect::<Result<Vec<_>, _>>()?;
+            Ok((records, store.collected(slot, Copy::Live)))
         });
-        let records = read.await.map_err(|error| Cause::from(error).at(epoch))?;
+        let (records, collected) = read.await.map_err(|error| Cause::from(error).at(epoch))?;
         self.check_trusted(slot)?;
+        for (_, empty_at) in &items {
+            check_remembers_deletions(collected, *empty_at).map_err(|cause| cause.at(epoch))?;
+        }
 
         let (mut results, mut unchanged) = (Vec::new(), Vec::new());
         for ((item, empty_at), record) in items.into_iter().zip(records) {

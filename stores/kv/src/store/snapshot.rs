@@ -1,7 +1,7 @@
 //! Reads several keys of one live replica at one point in time.
 
 use annulus_agent::store::{Copy, KeyHash, Record, StoreError};
-use annulus_ring::Slot;
+use annulus_ring::{Position, Slot};
 
 use super::{Store, rows, scan::ReplicaReader};
 
@@ -18,6 +18,11 @@ impl SlotSnapshot {
     /// The newest record of a key, which may be a tombstone.
     pub fn get(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
         self.0.get(key)
+    }
+
+    /// The position up to which tombstones may be gone.
+    pub fn collected(&self) -> Option<Position> {
+        self.0.area.collected
     }
 
     /// The hash that orders the records, before their keys do.

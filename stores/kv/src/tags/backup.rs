@@ -18,7 +18,9 @@ use crate::{
     limits::{self, MAX_PART_KEYS, PART_BYTES},
     pb,
     refused::{CHANGED, Cause, Refused},
-    server::{full_peers::Kind, node::Node, service::RequestMeta},
+    server::{
+        full_peers::Kind, import::check_remembers_deletions, node::Node, service::RequestMeta,
+    },
 };
 
 /// How many tags an export lists at a time, and how many it reads at once, so that they share confirmations.
@@ -191,6 +193,8 @@ fn check_unchanged(
     if txn.head.import == Some(id) {
         return Ok(());
     }
+    check_remembers_deletions(txn.records.snapshot.collected(), empty_at)
+        .map_err(|cause| txn.fail(cause))?;
     let (mut keys, mut are_own) = (0, true);
     txn.visit(b"", b"", |key, value| {
         let own = first.entries.get(keys);

@@ -278,3 +278,31 @@ async fn an_import_into_an_empty_ring_skips_the_keys_that_change_meanwhile() {
         assert_eq!(found.value, value.map(Bytes::from), "{key}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_into_an_empty_ring_stops_once_a_newer_tombstone_is_collected() {
+    let cluster = Cluster::start(3, 3).await;
+    let (client, options) = (cluster.client().await, Options::default());
+    let (slot, mut file) = (cluster.slot(b"key"), Vec::new());
+    let write = async |value: Option<&'static str>| {
+        let item = BatchItem {
+            key: "key".into(),
+            value: value.map(Bytes::from),
+        };
+        let mut results = client.batch(&[item], WriteOptions::default()).await;
+        results.remove(0).unwrap();
+    };
+    write(Some("old")).await;
+    let exported = backup::export(&client, &mut file, options, |_| {});
+    exported.await.unwrap();
+    write(None).await;
+    let empty = backup::EmptyRing::find(&client, options).await.unwrap();
+    write(None).await;
+    cluster.collect_tombstones(slot).await;
+
+    let empty = empty.unwrap();
+    let imported = backup::import_into_empty(&client, &file[..], options, &empty, |_| {}, |_| {});
+    let error = imported.await.unwrap_err().to_string();
+    assert!(error.contains("grace period"), "{error}");
+    assert_eq!(client.get(b"key").await.unwrap().value, None);
+}

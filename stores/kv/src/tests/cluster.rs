@@ -371,6 +371,18 @@ impl Cluster {
             .unwrap()
     }
 
+    /// Collects every tombstone of `slot` on n0, n1 and n2, once they have the same records.
+    pub async fn collect_tombstones(&self, slot: Slot) {
+        use annulus_agent::store::{Copy, RangeStore as _};
+
+        let stores = [0, 1, 2].map(|handle| &self.node(handle).node.store);
+        let last = || stores.map(|store| store.last_position(slot).unwrap());
+        until("equal replicas", || last() == [last()[0]; 3]).await;
+        for (store, floor) in stores.into_iter().zip(last()) {
+            store.collect(Copy::Live, &[(slot, floor)]).unwrap();
+        }
+    }
+
     /// Whether the node's live replica has this value for the key.
     pub fn has(&self, handle: usize, key: &[u8], value: &[u8]) -> bool {
         let record = self.node(handle).node.store.get(self.slot(key), key);

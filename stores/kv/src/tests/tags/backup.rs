@@ -98,6 +98,29 @@ async fn an_import_into_an_empty_ring_skips_a_tag_that_is_written_meanwhile() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_import_into_an_empty_ring_revives_no_tag_whose_tombstones_are_collected() {
+    let rig = Rig::start().await;
+    let (client, options) = (rig.cluster.client().await, Options::default());
+    let clear = async || {
+        backup::clear_tag(&client, &rig.tag, options).await.unwrap();
+        rig.until_spilled(&[0, 1, 2]).await;
+    };
+    rig.write(0, put("a=exported")).await;
+    let file = export(&client).await.unwrap();
+    clear().await;
+    let empty = backup::EmptyRing::find(&client, options).await.unwrap();
+    rig.write(0, put("b=new")).await;
+    clear().await;
+    rig.cluster.collect_tombstones(rig.slot).await;
+
+    let empty = empty.unwrap();
+    let imported = backup::import_into_empty(&client, &file[..], options, &empty, |_| {}, |_| {});
+    let error = imported.await.unwrap_err().to_string();
+    assert!(error.contains("grace period"), "{error}");
+    assert_eq!(rig.contents(0).await, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn a_partly_imported_tag_refuses_transactions_until_the_import_is_repeated() {
     let mut rig = Rig::start().await;
