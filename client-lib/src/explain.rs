@@ -30,7 +30,9 @@ pub fn status(status: &Status) -> String {
 }
 
 /// Whether the request certainly did not reach the peer's service: no connection was established, the connection
-/// closed before the request left, or the peer excluded it with `GOAWAY` or `REFUSED_STREAM`.
+/// closed before the request left, or the peer excluded it with `GOAWAY`.
+///
+/// `REFUSED_STREAM` proves nothing, because HAProxy also sends it when its server fails during a request.
 #[must_use]
 pub fn never_sent(error: &(dyn Error + 'static)) -> bool {
     let mut cause = Some(error);
@@ -56,10 +58,9 @@ fn is_excluded(error: &(dyn Error + 'static)) -> bool {
         return error.is_canceled();
     }
     // h2 reports the peer's GOAWAY only to streams above the last one that the peer has accepted.
-    error.downcast_ref::<h2::Error>().is_some_and(|error| {
-        error.is_remote()
-            && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM))
-    })
+    error
+        .downcast_ref::<h2::Error>()
+        .is_some_and(|error| error.is_remote() && error.is_go_away())
 }
 
 /// Whether the peer refused the caller's identity. It did not run the request.

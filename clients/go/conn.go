@@ -65,7 +65,7 @@ func NewConn(router *Router, config ConnConfig) *Conn {
 		Ring:           client.Ring,
 		ConnectTimeout: client.ConnectTimeout,
 		Logger:         client.Logger,
-		Options:        config.DialOptions,
+		Options:        append([]grpc.DialOption{dial.SendOnce()}, config.DialOptions...),
 	}}}
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"net"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -303,6 +304,45 @@ func TestAProxysErrorHasAnUnknownOutcome(t *testing.T) {
 		_, err := call(t.Context(), conn, annulus.Request{Key: []byte("k")})
 		if !errors.Is(err, annulus.ErrOutcomeUnknown) || a.calls.Load() != 1 {
 			t.Errorf("found %v after %d calls", err, a.calls.Load())
+		}
+	}
+}
+
+// refuseStreams answers each request's data with REFUSED_STREAM, as HAProxy does after its server has failed.
+func refuseStreams(conn net.Conn, requests *atomic.Int32) {
+	const preface, data, headers, reset, settings, refusedStream = 24, 0, 1, 3, 4, 7
+	defer conn.Close()
+	io.CopyN(io.Discard, conn, preface)
+	conn.Write([]byte{0, 0, 0, settings, 0, 0, 0, 0, 0})
+	for head := make([]byte, 9); ; {
+		if _, err := io.ReadFull(conn, head); err != nil {
+			return
+		}
+		io.CopyN(io.Discard, conn, int64(head[0])<<16|int64(head[1])<<8|int64(head[2]))
+		switch head[3] {
+		case headers:
+			requests.Add(1)
+		case data:
+			conn.Write(slices.Concat([]byte{0, 0, 4, reset, 0}, head[5:], []byte{0, 0, 0, refusedStream}))
+		}
+	}
+}
+
+func TestARefusedStreamIsNotRepeated(t *testing.T) {
+	for _, call := range []caller{unary, serverStream, bidiStream} {
+		listener, err := net.Listen("tcp", "127.0.0.1:0")
+		check(t, err)
+		defer listener.Close()
+		proxy := &node{NodeID: "a", Endpoint: testnet.DeadEndpoint(t), Service: listener.Addr().String()}
+		go func() {
+			for conn, err := listener.Accept(); err == nil; conn, err = listener.Accept() {
+				go refuseStreams(conn, &proxy.calls)
+			}
+		}()
+		_, conn := connect(t, proxy)
+		_, err = call(t.Context(), conn, annulus.Request{Key: []byte("k")})
+		if !errors.Is(err, annulus.ErrOutcomeUnknown) || proxy.calls.Load() != 1 {
+			t.Errorf("found %v after %d calls", err, proxy.calls.Load())
 		}
 	}
 }

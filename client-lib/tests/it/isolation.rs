@@ -444,6 +444,19 @@ async fn a_call_that_still_waits_for_a_connection_at_its_deadline_was_not_applie
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_refused_stream_has_an_unknown_outcome_because_a_proxy_may_have_forwarded_it() {
+    let (near, far) = duplex(1 << 16);
+    let call = tokio::spawn(channel_over(vec![near]).oneshot(routed("Call", "k")));
+    let mut proxy = h2::server::handshake(far).await.unwrap();
+    let (_request, mut respond) = proxy.accept().await.unwrap().unwrap();
+    respond.send_reset(Reason::REFUSED_STREAM);
+    let repeated = timeout(Duration::from_secs(1), proxy.accept()).await;
+    assert!(!matches!(repeated, Ok(Some(Ok(_)))), "it was repeated");
+    let status = call.await.unwrap().unwrap_err();
+    assert_eq!(status.code(), Code::Unknown, "{status}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_response_that_breaks_off_has_an_unknown_outcome() {
     for resets in [false, true] {
         let (near, far) = duplex(1 << 16);

@@ -18,6 +18,7 @@ mod metrics;
 mod offline;
 mod outcomes;
 mod panics;
+mod proxies;
 mod readme;
 mod router;
 mod servers;

@@ -25,6 +25,7 @@ use tower::ServiceExt as _;
 use crate::{
     isolation::{Empty, LIMIT, MESSAGE, forwarder, owner, ring, routed},
     layer::Handler,
+    proxies::{PROXIES, Proxy},
 };
 
 const MANUAL: &str = include_str!("../../../docs/clients/rust.md");
@@ -174,13 +175,20 @@ async fn relay(target: String) -> (String, JoinHandle<()>) {
     (address, task)
 }
 
-/// Returns the call's status, and whether the handler ran.
-async fn run(ending: Ending, is_forwarded: bool) -> (Code, bool) {
+/// Returns the call's status, and whether the handler ran. The owner may be behind a proxy.
+async fn run(ending: Ending, is_forwarded: bool, proxy: Option<&Proxy>) -> (Code, bool) {
     let (applied, mut applied_count) = watch::channel(0);
     let (received, is_received) = watch::channel(false);
     let (mut address, to_owner) = relay(owner(handler(applied, is_received)).await).await;
     if matches!(ending, Ending::OwnerStopped) {
         address = annulus_test_support::ports::free_endpoint();
+    }
+    let running = match proxy {
+        Some(proxy) => Some(proxy.start(&address).await),
+        None => None,
+    };
+    if let Some(running) = &running {
+        address.clone_from(&running.address);
     }
     if is_forwarded {
         address = forwarder(&address).await;
@@ -285,7 +293,7 @@ async fn every_call_ends_as_the_manual_says() {
             .iter()
             .flat_map(|ending| [(ending, false), (ending, true)])
         {
-            let (code, has_run) = run(ending, is_forwarded).await;
+            let (code, has_run) = run(ending, is_forwarded, None).await;
             let found = format!("{ending:?}, forwarded: {is_forwarded}: {code:?}, ran: {has_run}");
             let name = row[1].replace(['`', '_'], "");
             match ending {
@@ -294,6 +302,26 @@ async fn every_call_ends_as_the_manual_says() {
                 _ => assert!(name.eq_ignore_ascii_case(&format!("{code:?}")), "{found}"),
             }
             assert!(row[2] != "No" || !has_run, "{found}");
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "long(cluster): needs nginx and HAProxy"]
+async fn behind_a_proxy_only_the_owners_refusal_means_that_nothing_was_applied() {
+    let cases = [
+        (Ending::Method("Ok"), (Code::Ok, true)),
+        (Ending::Method("Sealed"), (Code::Unavailable, false)),
+        (Ending::Cut("Hang", Link::Owners), (Code::Unknown, true)),
+        (Ending::Cut("Open", Link::Owners), (Code::Unknown, true)),
+    ];
+    for proxy in &PROXIES {
+        for (ending, expected) in cases {
+            for is_forwarded in [false, true] {
+                let found = run(ending, is_forwarded, Some(proxy)).await;
+                let case = format!("{}, {ending:?}, forwarded: {is_forwarded}", proxy.program);
+                assert_eq!(found, expected, "{case}");
+            }
         }
     }
 }

@@ -74,7 +74,7 @@ func (p *pool) evict(address string, entry *pooled) {
 	}
 }
 
-// newClient does not block. With retries disabled, gRPC resends only a call that the server is known not to have seen.
+// newClient does not block.
 func (p *pool) newClient(address string, silence *dial.Silence) (*grpc.ClientConn, error) {
 	transport := insecure.NewCredentials()
 	if p.tls != nil {
@@ -84,6 +84,7 @@ func (p *pool) newClient(address string, silence *dial.Silence) (*grpc.ClientCon
 		grpc.WithTransportCredentials(transport),
 		grpc.WithNoProxy(),
 		grpc.WithDisableRetry(),
+		dial.SendOnce(),
 		grpc.WithStatsHandler(statusWatcher{}),
 		// The caller and the owner have their own limits.
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)),

@@ -31,6 +31,12 @@ type Dialer struct {
 	Options []grpc.DialOption
 }
 
+// SendOnce keeps gRPC from repeating a call whose message it has sent. It would do that after REFUSED_STREAM, even
+// with retries disabled, but HAProxy also sends that code when its server fails during a request.
+func SendOnce() grpc.DialOption {
+	return grpc.WithDefaultCallOptions(grpc.MaxRetryRPCBufferSize(0))
+}
+
 // SetupTimeout returns the time that a connection may take, including the TLS handshake.
 func (d Dialer) SetupTimeout() time.Duration {
 	if d.TLS != nil {
