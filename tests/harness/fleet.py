@@ -131,6 +131,11 @@ class Fleet:
         )
         self.start_voter(new)
 
+    def edit_agent_flags(self, name: str, old: str, new: str) -> None:
+        """Takes effect at the agent's next start."""
+        port, line = self._agent_lines[name]
+        self._agent_lines[name] = port, line.replace(old, new)
+
     def start_agent(self, name: str) -> None:
         self.agents[name] = self._start(f"annulus-{name}", *self._agent_lines[name])
 

@@ -4,6 +4,7 @@ import subprocess
 import unittest
 from contextlib import suppress
 
+import pytest
 import redis
 from harness.fleet import REDIS, RING, Fleet, running_fleet
 from harness.processes import HOST, TIMEOUT, Processes, free_port, wait_until
@@ -39,11 +40,25 @@ class KeptEntriesTest(unittest.TestCase):
             stop_agent(fleet, "n1")
             fleet.servers["n1"].save()
             fleet.restart_redis("n1")
+            # The agent remembers the choice.
+            fleet.edit_agent_flags("n1", "--keep-on-restart", "")
             fleet.start_agent("n1")
             wait_for_finding(fleet, "store_reset", "kept the entries")
             self.assertEqual(held(fleet), len(ENTRIES))
             fleet.restart_redis("n1")
             wait_for_finding(fleet, "entries_lost", "last fence")
+            self.assertEqual(held(fleet), 0)
+
+    @pytest.mark.long
+    def test_an_agent_can_be_told_to_stop_keeping_the_entries(self) -> None:
+        with running_fleet(slot_bits=4) as fleet:
+            fleet.bootstrap(fleet.add(REDIS, 1, "--keep-on-restart"), ENTRIES)
+            stop_agent(fleet, "n1")
+            fleet.servers["n1"].save()
+            fleet.restart_redis("n1")
+            fleet.edit_agent_flags("n1", "--keep-on-restart", "--empty-on-restart")
+            fleet.start_agent("n1")
+            wait_for_finding(fleet, "entries_lost", "without --keep-on-restart")
             self.assertEqual(held(fleet), 0)
 
     def test_a_recovery_purges_only_after_its_preview_has_warned(self) -> None:

@@ -87,7 +87,7 @@ pub struct RedisNodeOptions {
     /// `appendfsync always`, can undo writes and deletions. With rf 1, an automatic removal waits at least 30 minutes.
     pub keep_on_restart: bool,
     /// Confirms that a restart empties the server. A new node whose server has an append-only file needs either this
-    /// or `keep_on_restart`.
+    /// or `keep_on_restart`. With neither, a member keeps its earlier choice.
     pub empty_on_restart: bool,
 }
 
@@ -200,18 +200,20 @@ impl RedisNode {
             .clone()
             .and_then(|service| Probe::new(service, &redis));
         let store = RedisStore::with_server(&config.dir, redis, service, config.copy_limits.eases)?;
+        let is_remembered = !options.empty_on_restart && store.fence().reload.was_enabled();
+        let keeps_on_restart = options.keep_on_restart || is_remembered;
         // Fail now if Redis is unreachable, rather than in the middle of the first transition.
         let asked = store.clone();
         let answered = tokio::task::spawn_blocking(move || asked.first_check()).await;
         answered.unwrap_or(Ok(())).map_err(OpenError::from)?;
-        if !options.keep_on_restart && !options.empty_on_restart {
+        if !keeps_on_restart && !options.empty_on_restart {
             let asked = store.clone();
             let answered = tokio::task::spawn_blocking(move || asked.adopts_saved_keys()).await;
             if answered.unwrap_or(false) {
                 return Err(StartError::RestartUndecided);
             }
         }
-        store.set_keep_on_restart(options.keep_on_restart);
+        store.set_keep_on_restart(keeps_on_restart);
         let server = {
             // The lock holds back the first view. Without the guard, the store could purge valid entries.
             let fence = store.fence();

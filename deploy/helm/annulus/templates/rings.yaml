@@ -215,6 +215,8 @@ spec:
             - --restart-window={{ $ring.restartWindow }}
             {{- if ($ring.redis | default dict).keepOnRestart }}
             - --keep-on-restart
+            {{- else if $ring.redis }}
+            - --empty-on-restart
             {{- end }}
             {{- if $ring.tlsSecretName }}
             - --tls-mode={{ $.Values.tls.mode }}

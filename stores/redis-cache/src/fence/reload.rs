@@ -39,6 +39,11 @@ impl Reload {
         }
     }
 
+    /// Whether the agent kept the entries when it wrote its last fence, in this run or an earlier one.
+    pub(crate) fn was_enabled(&self) -> bool {
+        self.recorded.is_some()
+    }
+
     /// The field that links the next fence to the record.
     pub(super) fn parent(&self) -> Option<(String, String)> {
         Some((PARENT.to_owned(), self.recorded.clone()?))
