@@ -30,7 +30,7 @@ use self::{
 use super::{
     plan::{
         projection::Projection,
-        submit::{Submitted, keep_running, submit, wait_for_all},
+        submit::{Submitted, keep_running, memory_warnings, submit, wait_for_all},
     },
     ring::{
         create::{bootstrap_request, once_initialized},
@@ -154,7 +154,8 @@ async fn reconcile(
 
     let mut ring = Projection::read(admin, name).await?;
     if args.dry_run {
-        let difference = compare(file, &ring, accept)?;
+        let mut difference = compare(file, &ring, accept)?;
+        add_memory_risk(admin, name, &mut difference).await;
         return Ok(preview(args, file, difference, Some(&ring)));
     }
     if !ring.view.founded {
@@ -195,6 +196,10 @@ async fn reconcile(
     }
     while ring.view.founded {
         let mut difference = compare(file, &ring, accept)?;
+        // Otherwise the first refusal is the servers' own.
+        if !missing_flags(args, &Consent::Withheld, &difference).is_empty() {
+            add_memory_risk(admin, name, &mut difference).await;
+        }
         check_confirmed(args, consent, &difference)?;
         let Some(join) = revert::abortable_join(&ring, &difference)? else {
             lines.extend(declare(admin, &difference).await?);
@@ -445,16 +450,13 @@ fn missing_flags(args: &ApplyArgs, consent: &Consent, difference: &Difference) -
     flags
 }
 
+async fn add_memory_risk(admin: &AdminClient, name: &RingName, difference: &mut Difference) {
+    let warnings = memory_warnings(admin, name, &difference.changes).await;
+    difference.risks.add(Risk::DroppedKeys, warnings);
+}
+
 /// Spends an unnamed `consent` on the difference's risk.
 fn check_confirmed(args: &ApplyArgs, consent: &mut Consent, difference: &Difference) -> Result {
-    // The servers refuse a single join as a whole, and name the risks that only they can find.
-    let is_left_to_servers = difference.changes.len() == 1
-        && difference.bootstrap.is_empty()
-        && difference.risks.risks() == [Risk::ForeignKeys].into()
-        && unconfirmed(args, difference).is_empty();
-    if is_left_to_servers {
-        return Ok(());
-    }
     let flags = missing_flags(args, consent, difference);
     if flags.is_empty() {
         consent.narrow(&difference.risks.risks());
@@ -475,10 +477,14 @@ fn check_confirmed(args: &ApplyArgs, consent: &mut Consent, difference: &Differe
     ))
 }
 
-/// This process's command line with more arguments, quoted for a shell.
+/// This process's command line with more arguments, quoted for a shell. An `--accept` in `more` replaces the given one.
 fn command_with(more: &[String]) -> String {
-    let given = std::env::args_os().skip(1);
-    let given = given.map(|word| word.to_string_lossy().into_owned());
+    let is_accept = |word: &String| word == "--accept" || word.starts_with("--accept=");
+    let replaces_accept = more.iter().any(is_accept);
+    let given = std::env::args_os()
+        .skip(1)
+        .map(|word| word.to_string_lossy().into_owned())
+        .filter(|word| !(replaces_accept && is_accept(word)));
     let quote = |word: String| {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:/=".contains(c);
         if !word.is_empty() && word.chars().all(is_plain) {

@@ -311,6 +311,7 @@ pub(super) async fn fetch(
         plan_id,
         copy_bytes_per_second: throttle,
         lists,
+        ..Default::default()
     };
     let plan = admin.plan(request).await?.plan;
     plan.ok_or_else(|| Failure::failed("the response contains no plan", REPORT_BUG))

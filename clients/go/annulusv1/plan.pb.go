@@ -1258,7 +1258,9 @@ type GetPlanRequest struct {
 	// The copy rate limit to assume for every node. Absent = each node's configured limit.
 	CopyBytesPerSecond *uint64 `protobuf:"varint,4,opt,name=copy_bytes_per_second,json=copyBytesPerSecond,proto3,oneof" json:"copy_bytes_per_second,omitempty"`
 	// Also return the changed replica sets, before and after.
-	Lists         bool `protobuf:"varint,5,opt,name=lists,proto3" json:"lists,omitempty"`
+	Lists bool `protobuf:"varint,5,opt,name=lists,proto3" json:"lists,omitempty"`
+	// Checks a plan of these changes without storing it. The response then has only `memory_warnings`.
+	Changes       []*PlannedChange `protobuf:"bytes,6,rep,name=changes,proto3" json:"changes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1328,12 +1330,21 @@ func (x *GetPlanRequest) GetLists() bool {
 	return false
 }
 
+func (x *GetPlanRequest) GetChanges() []*PlannedChange {
+	if x != nil {
+		return x.Changes
+	}
+	return nil
+}
+
 type GetPlanResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Freshness     *Freshness             `protobuf:"bytes,1,opt,name=freshness,proto3" json:"freshness,omitempty"`
-	Plan          *PlanStatus            `protobuf:"bytes,2,opt,name=plan,proto3" json:"plan,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Freshness *Freshness             `protobuf:"bytes,1,opt,name=freshness,proto3" json:"freshness,omitempty"`
+	Plan      *PlanStatus            `protobuf:"bytes,2,opt,name=plan,proto3" json:"plan,omitempty"`
+	// The cache nodes that lack memory for the plan, one sentence each. Any means the risk "dropped-keys".
+	MemoryWarnings []string `protobuf:"bytes,3,rep,name=memory_warnings,json=memoryWarnings,proto3" json:"memory_warnings,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *GetPlanResponse) Reset() {
@@ -1376,6 +1387,13 @@ func (x *GetPlanResponse) GetFreshness() *Freshness {
 func (x *GetPlanResponse) GetPlan() *PlanStatus {
 	if x != nil {
 		return x.Plan
+	}
+	return nil
+}
+
+func (x *GetPlanResponse) GetMemoryWarnings() []string {
+	if x != nil {
+		return x.MemoryWarnings
 	}
 	return nil
 }
@@ -2410,17 +2428,19 @@ const file_annulus_v1_plan_proto_rawDesc = "" +
 	"\x04mode\x18\x02 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\"v\n" +
 	"\x11ListPlansResponse\x123\n" +
 	"\tfreshness\x18\x01 \x01(\v2\x15.annulus.v1.FreshnessR\tfreshness\x12,\n" +
-	"\x05plans\x18\x02 \x03(\v2\x16.annulus.v1.PlanStatusR\x05plans\"\xcf\x01\n" +
+	"\x05plans\x18\x02 \x03(\v2\x16.annulus.v1.PlanStatusR\x05plans\"\x84\x02\n" +
 	"\x0eGetPlanRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12(\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\x12\x17\n" +
 	"\aplan_id\x18\x03 \x01(\x04R\x06planId\x126\n" +
 	"\x15copy_bytes_per_second\x18\x04 \x01(\x04H\x00R\x12copyBytesPerSecond\x88\x01\x01\x12\x14\n" +
-	"\x05lists\x18\x05 \x01(\bR\x05listsB\x18\n" +
-	"\x16_copy_bytes_per_second\"r\n" +
+	"\x05lists\x18\x05 \x01(\bR\x05lists\x123\n" +
+	"\achanges\x18\x06 \x03(\v2\x19.annulus.v1.PlannedChangeR\achangesB\x18\n" +
+	"\x16_copy_bytes_per_second\"\x9b\x01\n" +
 	"\x0fGetPlanResponse\x123\n" +
 	"\tfreshness\x18\x01 \x01(\v2\x15.annulus.v1.FreshnessR\tfreshness\x12*\n" +
-	"\x04plan\x18\x02 \x01(\v2\x16.annulus.v1.PlanStatusR\x04plan\"\xc4\x03\n" +
+	"\x04plan\x18\x02 \x01(\v2\x16.annulus.v1.PlanStatusR\x04plan\x12'\n" +
+	"\x0fmemory_warnings\x18\x03 \x03(\tR\x0ememoryWarnings\"\xc4\x03\n" +
 	"\n" +
 	"PlanStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x123\n" +
@@ -2598,27 +2618,28 @@ var file_annulus_v1_plan_proto_depIdxs = []int32{
 	30, // 19: annulus.v1.ListPlansResponse.freshness:type_name -> annulus.v1.Freshness
 	20, // 20: annulus.v1.ListPlansResponse.plans:type_name -> annulus.v1.PlanStatus
 	29, // 21: annulus.v1.GetPlanRequest.mode:type_name -> annulus.v1.ReadMode
-	30, // 22: annulus.v1.GetPlanResponse.freshness:type_name -> annulus.v1.Freshness
-	20, // 23: annulus.v1.GetPlanResponse.plan:type_name -> annulus.v1.PlanStatus
-	0,  // 24: annulus.v1.PlanStatus.changes:type_name -> annulus.v1.PlannedChange
-	23, // 25: annulus.v1.PlanStatus.outlook:type_name -> annulus.v1.PlanOutlook
-	21, // 26: annulus.v1.PlanStatus.lists:type_name -> annulus.v1.PlannedList
-	22, // 27: annulus.v1.PlanOutlook.copied:type_name -> annulus.v1.Amount
-	24, // 28: annulus.v1.PlanOutlook.pairs:type_name -> annulus.v1.PlanPair
-	26, // 29: annulus.v1.PlanOutlook.nodes:type_name -> annulus.v1.PlanNode
-	27, // 30: annulus.v1.PlanOutlook.zones:type_name -> annulus.v1.PlanZone
-	28, // 31: annulus.v1.PlanOutlook.undo:type_name -> annulus.v1.PlanUndo
-	22, // 32: annulus.v1.PlanPair.amount:type_name -> annulus.v1.Amount
-	22, // 33: annulus.v1.PlanLoad.held:type_name -> annulus.v1.Amount
-	25, // 34: annulus.v1.PlanNode.before:type_name -> annulus.v1.PlanLoad
-	25, // 35: annulus.v1.PlanNode.after:type_name -> annulus.v1.PlanLoad
-	22, // 36: annulus.v1.PlanNode.gained_amount:type_name -> annulus.v1.Amount
-	22, // 37: annulus.v1.PlanUndo.wasted:type_name -> annulus.v1.Amount
-	38, // [38:38] is the sub-list for method output_type
-	38, // [38:38] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	0,  // 22: annulus.v1.GetPlanRequest.changes:type_name -> annulus.v1.PlannedChange
+	30, // 23: annulus.v1.GetPlanResponse.freshness:type_name -> annulus.v1.Freshness
+	20, // 24: annulus.v1.GetPlanResponse.plan:type_name -> annulus.v1.PlanStatus
+	0,  // 25: annulus.v1.PlanStatus.changes:type_name -> annulus.v1.PlannedChange
+	23, // 26: annulus.v1.PlanStatus.outlook:type_name -> annulus.v1.PlanOutlook
+	21, // 27: annulus.v1.PlanStatus.lists:type_name -> annulus.v1.PlannedList
+	22, // 28: annulus.v1.PlanOutlook.copied:type_name -> annulus.v1.Amount
+	24, // 29: annulus.v1.PlanOutlook.pairs:type_name -> annulus.v1.PlanPair
+	26, // 30: annulus.v1.PlanOutlook.nodes:type_name -> annulus.v1.PlanNode
+	27, // 31: annulus.v1.PlanOutlook.zones:type_name -> annulus.v1.PlanZone
+	28, // 32: annulus.v1.PlanOutlook.undo:type_name -> annulus.v1.PlanUndo
+	22, // 33: annulus.v1.PlanPair.amount:type_name -> annulus.v1.Amount
+	22, // 34: annulus.v1.PlanLoad.held:type_name -> annulus.v1.Amount
+	25, // 35: annulus.v1.PlanNode.before:type_name -> annulus.v1.PlanLoad
+	25, // 36: annulus.v1.PlanNode.after:type_name -> annulus.v1.PlanLoad
+	22, // 37: annulus.v1.PlanNode.gained_amount:type_name -> annulus.v1.Amount
+	22, // 38: annulus.v1.PlanUndo.wasted:type_name -> annulus.v1.Amount
+	39, // [39:39] is the sub-list for method output_type
+	39, // [39:39] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_plan_proto_init() }

@@ -60,6 +60,7 @@ fn get(plan_id: u64, mode: i32) -> v1::GetPlanRequest {
         plan_id,
         copy_bytes_per_second: Some(500),
         lists: true,
+        ..Default::default()
     }
 }
 

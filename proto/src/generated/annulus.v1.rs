@@ -1009,7 +1009,7 @@ pub struct ListPlansResponse {
     #[prost(message, repeated, tag = "2")]
     pub plans: ::prost::alloc::vec::Vec<PlanStatus>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetPlanRequest {
     #[prost(string, tag = "1")]
     pub ring: ::prost::alloc::string::String,
@@ -1023,6 +1023,9 @@ pub struct GetPlanRequest {
     /// Also return the changed replica sets, before and after.
     #[prost(bool, tag = "5")]
     pub lists: bool,
+    /// Checks a plan of these changes without storing it. The response then has only `memory_warnings`.
+    #[prost(message, repeated, tag = "6")]
+    pub changes: ::prost::alloc::vec::Vec<PlannedChange>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetPlanResponse {
@@ -1030,6 +1033,9 @@ pub struct GetPlanResponse {
     pub freshness: ::core::option::Option<Freshness>,
     #[prost(message, optional, tag = "2")]
     pub plan: ::core::option::Option<PlanStatus>,
+    /// The cache nodes that lack memory for the plan, one sentence each. Any means the risk "dropped-keys".
+    #[prost(string, repeated, tag = "3")]
+    pub memory_warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PlanStatus {

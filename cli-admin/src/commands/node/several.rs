@@ -25,7 +25,9 @@ use crate::{
         follow::{ChangeArgs, Done, disconnected_notes},
         plan::{
             projection::{Projection, as_member},
-            submit::{Submitted, join_request, keep_running, submit, wait_for_all},
+            submit::{
+                Submitted, join_request, keep_running, memory_warnings, submit, wait_for_all,
+            },
         },
     },
     exit::{Failure, Kind, Result},
@@ -98,15 +100,25 @@ pub(super) async fn join(global: &Global, admin: &AdminClient, args: &JoinArgs) 
     };
     let ring = Projection::read(admin, &args.ring).await?;
     if ring.view.founded {
+        // Without a risk that this command finds, the first refusal is the servers' own.
+        let shortages = match joins(args, &request.nodes, &ring) {
+            Ok((joins, found)) if !found.risks().is_empty() => {
+                let changes: Vec<_> = joins.into_iter().map(Change::Join).collect();
+                memory_warnings(admin, &args.ring, &changes).await
+            }
+            _ => Vec::new(),
+        };
         let derive = |ring: &Projection, consent: &mut Consent| {
-            let joins = joins(args, &request.nodes, ring, consent)?;
+            let (joins, mut found) = joins(args, &request.nodes, ring)?;
+            found.add(Risk::DroppedKeys, shortages.clone());
+            check_confirmed(&found, consent)?;
             Ok(joins.into_iter().map(Change::Join).collect())
         };
         return request.run(global, admin, derive).await;
     }
     request.check_layout(&ring)?;
     let mut consent = request.consent.clone();
-    let joins = joins(args, &request.nodes, &ring, &mut consent)?;
+    let (joins, _) = joins(args, &request.nodes, &ring)?;
     if !consent.is_unnamed() {
         // The bootstrap checks the placement.
         consent = consent.and(Risk::EverySlot);
@@ -225,13 +237,12 @@ fn distinct(first: &NodeId, more: &[NodeId]) -> Result<Vec<NodeId>> {
     Ok(nodes)
 }
 
-/// The joins that are still needed.
+/// The joins that are still needed, with their risks.
 fn joins(
     args: &JoinArgs,
     nodes: &[NodeId],
     ring: &Projection,
-    consent: &mut Consent,
-) -> Result<Vec<v1::PlannedJoin>> {
+) -> Result<(Vec<v1::PlannedJoin>, Found)> {
     let show = "`annulus node list RING` lists the members and the registered nodes";
     let (mut joins, mut after) = (Vec::new(), ring.next.members.clone());
     for node in nodes {
@@ -267,13 +278,15 @@ fn joins(
             return Err(reject("AlreadyMember", what, SKIP_DONE));
         }
     }
-    if !ring.view.founded {
-        return Ok(joins);
-    }
     let mut found = Found::default();
     let deletions = joins.iter().filter_map(|join| ring.deletion(&join.node));
     found.add(Risk::ForeignKeys, deletions);
     found.add(Risk::EverySlot, ring.overloaded(&after, ring.next.rf));
+    Ok((joins, found))
+}
+
+/// Spends an unnamed `consent` on the only risk in `found`.
+fn check_confirmed(found: &Found, consent: &mut Consent) -> Result {
     let risks = found.risks();
     if let Some(flag) = found.missing_flag(consent) {
         let reason = match risks.contains(&Risk::ForeignKeys) {
@@ -288,7 +301,7 @@ fn joins(
         ));
     }
     consent.narrow(&risks);
-    Ok(joins)
+    Ok(())
 }
 
 /// The drains that are still needed.

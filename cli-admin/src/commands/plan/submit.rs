@@ -105,6 +105,29 @@ pub async fn submit(
     }
 }
 
+/// The cache nodes that lack memory for `changes`, for a refusal that must name every risk. Empty if the servers
+/// cannot tell now; they check again when the changes are submitted.
+pub async fn memory_warnings(
+    admin: &AdminClient,
+    name: &RingName,
+    changes: &[Change],
+) -> Vec<String> {
+    if changes.is_empty() {
+        return Vec::new();
+    }
+    let request = v1::GetPlanRequest {
+        ring: name.to_string(),
+        mode: Read::Linearizable.into(),
+        changes: changes.iter().take(MAX_PLAN_CHANGES).map(message).collect(),
+        ..Default::default()
+    };
+    admin
+        .plan(request)
+        .await
+        .unwrap_or_default()
+        .memory_warnings
+}
+
 /// Waits for `changes`, and returns the ring's epoch afterward if it can be read.
 pub async fn wait_for_all(
     global: &Global,

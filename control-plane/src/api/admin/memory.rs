@@ -1,8 +1,9 @@
 //! Finds the cache nodes to which a change copies more keys than their memory holds.
 
 use annulus_membership::{
-    RingCommand, RingState,
+    Change, Command, Entry, PlanId, RingCommand, RingState,
     plan::space::{Disk, Disks, fills_memory},
+    plan_command,
 };
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
@@ -30,6 +31,48 @@ pub(super) async fn warnings(
     name: &RingName,
     command: &RingCommand,
 ) -> Option<Vec<String>> {
+    let memory = scarce_memory(admin, call, name, command).await?;
+    let ring = admin.context.view(name)?.ring().clone();
+    let command = command.clone();
+    run_blocking(move || memory.memory_warnings(ring, &command))
+        .await
+        .ok()
+}
+
+/// The [`warnings`] for a plan of `changes` that is not stored. `None` also if such a plan is invalid now.
+pub(super) async fn warnings_for_unstored_plan(
+    admin: &Admin,
+    call: &Call,
+    name: &RingName,
+    changes: Vec<Change>,
+) -> Option<Vec<String>> {
+    let plan = PlanId(admin.context.view(name)?.ring().last_plan.0 + 1);
+    let commit = RingCommand::CommitPlan { plan };
+    let memory = scarce_memory(admin, call, name, &commit).await?;
+    let mut copy = admin.context.read_state(|state| state.with_only(name));
+    let ring = name.clone();
+    let checked = run_blocking(move || {
+        let command = plan_command(&ring, copy.rings.get(&ring)?, &changes).ok()?;
+        copy.apply(&Entry {
+            wall_ms: 0,
+            request_id: None,
+            command: Command::Ring {
+                ring: ring.clone(),
+                command,
+            },
+        });
+        Some(memory.memory_warnings(copy.rings.get(&ring)?.clone(), &commit))
+    });
+    checked.await.ok()?
+}
+
+/// The nodes' memory, if `command` fills it and some node could not hold the whole ring.
+async fn scarce_memory(
+    admin: &Admin,
+    call: &Call,
+    name: &RingName,
+    command: &RingCommand,
+) -> Option<Disks> {
     let context = &admin.context;
     let copies = |ring: &RingState| fills_memory(ring, command);
     if !context.read_state(|state| state.rings.get(name).is_some_and(copies)) {
@@ -39,14 +82,7 @@ pub(super) async fn warnings(
     let asked = tokio::time::timeout(timeout, leader_status(admin, call, name)).await;
     let loads = asked.ok()?.ok()?.node_load;
     let memory = Disks(loads.into_iter().filter_map(capacity).collect());
-    if memory.fit_anything() {
-        return None;
-    }
-    let ring = context.view(name)?.ring().clone();
-    let command = command.clone();
-    run_blocking(move || memory.memory_warnings(ring, &command))
-        .await
-        .ok()
+    (!memory.fit_anything()).then_some(memory)
 }
 
 fn capacity((node, load): (String, v1::Load)) -> Option<(NodeId, Disk)> {

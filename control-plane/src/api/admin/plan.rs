@@ -31,12 +31,7 @@ pub(super) async fn make(
 ) -> Result<v1::MutationResponse, ApiError> {
     let request_id = request_id_of(&request.request_id)?;
     let ring = convert::ring_name("ring", &request.ring)?;
-    let planned: Vec<Change> = request
-        .changes
-        .iter()
-        .cloned()
-        .map(changes::change)
-        .collect::<Result<_, _>>()?;
+    let planned = decode(&request.changes)?;
     // Plan on the leader, whose state includes every committed entry.
     if let Place::Leader(leader) = call.place(&admin.context).await? {
         // The leader must use the ID that this server may have chosen.
@@ -74,6 +69,10 @@ pub(super) async fn make(
         }
         Err(rejection) => Err(super::risk::unless_held(admin, call, &ring, rejection.into()).await),
     }
+}
+
+fn decode(planned: &[v1::PlannedChange]) -> Result<Vec<Change>, ApiError> {
+    planned.iter().cloned().map(changes::change).collect()
 }
 
 pub(super) async fn commit(
@@ -128,6 +127,15 @@ pub(super) async fn get(
     if let Place::Leader(leader) = place {
         return forward!(admin, call, leader.get_plan(request), Read);
     }
+    if !request.changes.is_empty() {
+        let planned = decode(&request.changes)?;
+        let warnings = super::memory::warnings_for_unstored_plan(admin, call, &name, planned);
+        return Ok(v1::GetPlanResponse {
+            freshness: Some(freshness),
+            plan: None,
+            memory_warnings: warnings.await.unwrap_or_default(),
+        });
+    }
     let id = PlanId(request.plan_id);
     let (view, kept) = admin.context.node.shared().read(|state, snapshot_store| {
         let view = admin.context.view_in(state, &name);
@@ -157,6 +165,7 @@ pub(super) async fn get(
     }
     let commit = RingCommand::CommitPlan { plan: id };
     let warnings = super::memory::warnings(admin, call, &name, &commit).await;
+    let memory_warnings = warnings.unwrap_or_default();
     let mut plan = run_blocking(move || {
         let base = kept.map(|bytes| decode_stored(&name, &bytes?));
         status(view.ring(), id, base.as_ref(), facts.as_ref(), &request)
@@ -164,11 +173,12 @@ pub(super) async fn get(
     .await?;
     let uncommitted = plan.as_mut().filter(|plan| plan.committed.is_empty());
     if let Some(outlook) = uncommitted.and_then(|plan| plan.outlook.as_mut()) {
-        outlook.warnings.extend(warnings.unwrap_or_default());
+        outlook.warnings.extend_from_slice(&memory_warnings);
     }
     Ok(v1::GetPlanResponse {
         freshness: Some(freshness),
         plan,
+        memory_warnings,
     })
 }
 
