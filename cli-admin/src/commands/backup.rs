@@ -218,6 +218,9 @@ fn restore(global: &Global, backup: &Backup, server: &NewServer) -> Result {
         eprintln!("  run `annulus ring recover {ring}`");
     }
     eprintln!("  add servers, because this is the only one; see `annulus cluster add --help`");
+    eprintln!(
+        "note: identities that were revoked after the backup are accepted again until you recover a ring with nodes, or revoke them"
+    );
     Ok(())
 }
 

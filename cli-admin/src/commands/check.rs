@@ -177,7 +177,7 @@ async fn examine_unboxed(
         watchers::check(global, admin, &cluster, only, lag_after),
         replicas::snapshots(admin, &cluster),
     );
-    let mut replication = replication::check(&cluster, &snapshots);
+    let mut replication = replication::check(&cluster, &snapshots, &reachability.members);
     let unreachable = external::unreachable_owners(admin, &mut reachability, &owners).await;
     if unreachable > 0 {
         // The leader's counts treat these owners as up.

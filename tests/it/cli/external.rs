@@ -104,11 +104,10 @@ fn token(task: &Value) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ring_that_is_only_a_map_is_healthy_and_never_mentions_agents() {
     let it = Operator::with_ring(1, "db0 db1").await;
-    assert!(
-        it.ok("check --strict")
-            .await
-            .contains("NOTICE members_unactivated")
-    );
+    let report = it.ok("check --strict").await;
+    for text in ["NOTICE members_unactivated", "slots unavailable: unknown"] {
+        assert!(report.contains(text), "{report}");
+    }
     for line in [
         "status",
         "plan make shards join db2",

@@ -1,5 +1,7 @@
 //! Checks that every slot is available, fully replicated and spread over zones.
 
+use std::collections::BTreeSet;
+
 use annulus_membership::condition::Code;
 use annulus_ring::Snapshot;
 
@@ -7,7 +9,7 @@ use super::{
     conditions, current_rings, external, is_declared_dead,
     judged::{self, Advice},
     replicas::{self, Snapshots},
-    report::{Check, Status::Critical},
+    report::{Check, CheckedMember, Reach, Status::Critical},
 };
 use crate::output::views::{ClusterView, ConditionView, Liveness, NodeView, RingView};
 
@@ -20,11 +22,11 @@ const FINISH_MAINTENANCE: &str = "finish the planned restart: start the nodes in
 const AWAIT_REFILL: &str = "the node refills each slot from its owner. If the count does not fall, \
     stop the node and see `annulus node rebuild --help`";
 
-pub fn check(cluster: &ClusterView, snapshots: &Snapshots) -> Check {
+pub fn check(cluster: &ClusterView, snapshots: &Snapshots, members: &[CheckedMember]) -> Check {
     let total = |count: fn(&RingView) -> Option<u32>| {
         let counts = cluster.rings.iter().map(|ring| {
             count(ring)
-                .filter(|slots| *slots > 0 || is_counted(ring))
+                .filter(|slots| *slots > 0 || (is_counted(ring) && is_probed(ring, members)))
                 .map(u64::from)
         });
         counts
@@ -63,6 +65,18 @@ pub fn check(cluster: &ClusterView, snapshots: &Snapshots) -> Check {
 fn is_counted(ring: &RingView) -> bool {
     unconfirmed(ring).next().is_none()
         && conditions(ring).all(|(code, _)| !matches!(code, Code::StoreBusy | Code::StoreDiverged))
+}
+
+/// Whether a probe has confirmed every store that holds slots. The leader counts the others as up.
+fn is_probed(ring: &RingView, members: &[CheckedMember]) -> bool {
+    let unknown: BTreeSet<&String> = members
+        .iter()
+        .filter(|member| member.ring == ring.ring && member.reach == Reach::Unknown)
+        .map(|member| &member.node)
+        .collect();
+    ring.nodes
+        .iter()
+        .all(|node| node.replica_ranges == 0 || !unknown.contains(&node.node))
 }
 
 /// The members that are disconnected or suspect but not yet marked down. The leader's counts of

@@ -118,7 +118,7 @@ async fn report(ring: v1::RingStatus) -> Value {
     let report = Report::new([
         quorum::check(&cluster),
         reachability::check(&cluster, false).await.0,
-        replication::check(&cluster, &replicas::Snapshots::new()),
+        replication::check(&cluster, &replicas::Snapshots::new(), &[]),
         changes::of_status(&cluster, None),
         load::check(&cluster),
     ]);
