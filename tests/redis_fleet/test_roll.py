@@ -6,6 +6,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
+import pytest
 from harness.fleet import REDIS, RING, Fleet, running_fleet
 from harness.processes import TIMEOUT, wait_until
 
@@ -25,6 +26,7 @@ def roll(
     ring: str = RING,
     forbidden: str = "",
     changed: str = "",
+    sidecars: str = "redis",
 ) -> str:
     """The script's output, until it waits. `old` and `new` are the agent's flags."""
     command = [str(HERE.parents[1] / "deploy/helm/roll"), *flags, "space", "release"]
@@ -35,6 +37,7 @@ def roll(
         "FORBIDDEN": forbidden,
         "CHANGED": changed,
         "RING": ring,
+        "SIDECARS": sidecars,
         "OLD_ARGS": old,
         "NEW_ARGS": new,
     }
@@ -104,3 +107,15 @@ class RollTest(unittest.TestCase):
             self.assertIn(WARNS, roll(fleet, LOSSY, "--wait", "1"))
             fleet.run(f"ring set {RING} --warm-up off")
             self.assertIn(WAITS, roll(fleet))
+
+    @pytest.mark.long
+    def test_a_kv_pod_waits_only_for_a_comparison_of_replicas(self) -> None:
+        with running_fleet(slot_bits=4) as fleet:
+            # The servers refuse to answer for a ring that is not bootstrapped.
+            self.assertEqual(roll(fleet, sidecars=""), RESTARTS)
+            refusing = fleet.directory / "refusing"
+            answer = '{"awaiting_comparison": ["n1"]}'
+            refusing.write_text(f"#!/bin/sh\necho '{answer}'\nexit 3\n")
+            refusing.chmod(0o755)
+            fleet.binary = str(refusing)
+            self.assertRegex(roll(fleet, sidecars=""), f"{WAITS}.*comparing")

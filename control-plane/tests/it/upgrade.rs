@@ -2,8 +2,10 @@
 
 use annulus_proto::v1::{self, raft_client::RaftClient};
 use annulus_ring::FeatureLevel;
-use annulus_test_doubles::raft_nodes;
-use annulus_test_doubles::servers::{Agent, Cluster, cause, channel, hello, until};
+use annulus_test_doubles::servers::{
+    Agent, Cluster, cause, channel, found, hello, until, work::Work,
+};
+use annulus_test_doubles::{agent::Reporter, raft_nodes};
 use tonic::{Code, Request};
 
 const NEWEST: u32 = FeatureLevel::NEWEST.0;
@@ -77,6 +79,69 @@ async fn a_stopped_server_or_member_blocks_finalizing_an_upgrade() {
     wait_until_blocked_by(&cluster, "server 3 is not connected").await;
     drop(agents);
     wait_until_blocked_by(&cluster, "node a of ring r is not connected").await;
+}
+
+/// A stub node whose comparison never ends.
+struct Comparing(Work);
+
+impl Reporter for Comparing {
+    fn adopt(&mut self, view: &mut v1::View) -> u64 {
+        self.0.adopt(view)
+    }
+
+    fn on_directive(&mut self, directive: &v1::Directive) {
+        self.0.on_directive(directive);
+    }
+
+    fn next_report(&mut self) -> Option<v1::Report> {
+        let comparison = Some(v1::ReplicaComparison {
+            slots_left: Some(2),
+            ..Default::default()
+        });
+        let report = self.0.next_report()?;
+        Some(v1::Report {
+            comparison,
+            ..report
+        })
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn maintenance_needs_consent_while_another_member_compares_its_replicas() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    cluster.init_at(8).await;
+    cluster.create(1).await;
+    let comparing = Comparing(Work::new(&hello("c")));
+    let agents = [
+        Agent::start(&cluster, hello("a")).await,
+        Agent::start(&cluster, hello("b")).await,
+        Agent::start_with(&[cluster.endpoint(1)], hello("c"), comparing),
+    ];
+    for agent in &agents {
+        agent.welcomed().await;
+    }
+    let mut admin = cluster.admin(1);
+    admin.found_ring(found(&["a", "b", "c"])).await.unwrap();
+    until("the refusal of a restart", || async {
+        let request = v1::OkToRestartRequest {
+            ring: "r".to_owned(),
+            nodes: vec!["a".to_owned()],
+        };
+        let answer = cluster.admin(1).ok_to_restart(request).await.ok()?;
+        (!answer.get_ref().awaiting_comparison.is_empty()).then_some(())
+    })
+    .await;
+
+    let maintain = |accept| v1::MaintainRequest {
+        ring: "r".to_owned(),
+        node: "a".to_owned(),
+        for_ms: Some(60_000),
+        accept,
+        ..Default::default()
+    };
+    let refused = admin.maintain_node(maintain(false)).await.unwrap_err();
+    assert_eq!(cause(&refused).0, "ComparisonPending");
+    admin.maintain_node(maintain(true)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
