@@ -181,6 +181,7 @@ impl Episode {
             }
             self.draw_only("forgets", 1);
             self.draw_only("sets-times", 1);
+            self.draw_only("reports-loss", 1);
             (0..self.rng.u8(..10)).for_each(|_| self.run_line("goes"));
             let moves = self.rng.usize(..60);
             self.draw(moves);

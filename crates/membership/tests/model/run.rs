@@ -154,7 +154,9 @@ fn every_promise_holds_through_random_changes_and_failures() {
 fn every_promise_holds_through_restores_at_every_step() {
     let steps = (number("ANNULUS_MODEL_STEPS", 0) / 5).max(STEPS);
     let seed = number("ANNULUS_MODEL_SEED", 1);
-    let (Coverage { restores, .. }, _) = play_until(seed, episode::FIRST_WITH_RESTORES, steps);
+    let (coverage, _) = play_until(seed, episode::FIRST_WITH_RESTORES, steps);
+    assert!(coverage.commands["SetLoss"].0 > 0, "no loss was stored");
+    let restores = coverage.restores;
     println!("restores by step: {restores:?}");
     // A short run with another seed may miss a step.
     if seed == 1 || steps > STEPS {

@@ -11,6 +11,7 @@ mod evidence;
 mod exactly_once;
 pub mod last_copy;
 pub mod layout;
+mod loss_reports;
 mod no_lost_write;
 mod nothing_else;
 mod one_owner;
@@ -177,6 +178,7 @@ const INVARIANTS: &[(&str, Check)] = &[
     ("QUEUE", queue::check),
     ("LAYOUT", layout::check),
     ("BALANCE", balance::check),
+    ("TRUTHFUL", loss_reports::check),
 ];
 
 /// The invariants about data, which a cache ring is allowed to lose.

@@ -38,6 +38,25 @@ pub const VERBS: &[Verb] = &[
             world.reports.set_problem(&id, None, world.now_ms);
         },
     },
+    // `reports-loss NODE [cleared]`: a member reports lost records, or withdraws that report.
+    Verb {
+        name: "reports-loss",
+        weight: 0,
+        draw: |world, rng| {
+            let cleared = if rng.u8(..3) == 0 { " cleared" } else { "" };
+            Some(format!("{}{cleared}", member(world, rng, None)?))
+        },
+        act: |world, words| {
+            let Some(id) = words.node(0) else { return };
+            let problem = words.get(1).is_none().then(|| Problem {
+                severity: Severity::Warning,
+                message: String::new(),
+                data_loss: Some("lost records".to_owned()),
+            });
+            world.reports.set_problem(&id, problem, world.now_ms);
+            world.leader_acts();
+        },
+    },
     // `stops NODE ROUNDS [announced]`: the process asks to hand over its slots, and exits after that many rounds.
     Verb {
         name: "stops",
