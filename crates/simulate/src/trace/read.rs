@@ -14,6 +14,7 @@ use crate::{
 
 const MAX_TITLE_ROWS: usize = 100;
 const TOTAL_LABELS: [&str; 5] = ["total", "totals", "grand total", "subtotal", "sum"];
+const SKIPPED_TOTAL: &str = "skipped a totals row; --raw-keys counts it as a key";
 
 pub(crate) fn visit(
     path: &Path,
@@ -40,7 +41,13 @@ pub(crate) fn visit(
         if row.trimmed && !std::mem::replace(&mut trimmed, true) {
             progress.note(&name, line, TRIMMED);
         }
-        if raw || is_log || sums.admit(&row, line, |note| progress.note(&name, line, note)) {
+        let note = |note: &str| progress.note(&name, line, note);
+        let is_key = match is_log {
+            _ if raw => true,
+            true => sums.admit_request(&row, note),
+            false => sums.admit(&row, line, note),
+        };
+        if is_key {
             let [bytes, requests] = row.values;
             each(tally.record(row.key, bytes, requests, line)?);
         }
@@ -157,6 +164,13 @@ fn find_start<'a>(
         .map_or(Ok(None), Err)
 }
 
+fn has_total_label(row: &Row<'_>) -> bool {
+    let label = row.key.strip_suffix(b":").unwrap_or(row.key);
+    TOTAL_LABELS
+        .iter()
+        .any(|name| label.eq_ignore_ascii_case(name.as_bytes()))
+}
+
 /// Running column sums, used to recognize a totals row.
 #[derive(Default)]
 struct Sums {
@@ -168,16 +182,25 @@ struct Sums {
 }
 
 impl Sums {
+    /// Returns whether a log's row counts as a request. Only its bytes can show that it is a total.
+    fn admit_request(&mut self, row: &Row<'_>, note: impl Fn(&str)) -> bool {
+        let (bytes, sum) = (row.values[0], self.values[0]);
+        if has_total_label(row) && self.rows > 1 && bytes > 0 && bytes == sum {
+            note(SKIPPED_TOTAL);
+            return false;
+        }
+        self.rows += 1;
+        self.values[0] = sum.saturating_add(bytes);
+        true
+    }
+
     /// Returns whether the row counts as a key.
     fn admit(&mut self, row: &Row<'_>, line: u64, note: impl Fn(&str)) -> bool {
-        let label = row.key.strip_suffix(b":").unwrap_or(row.key);
-        let labelled = TOTAL_LABELS
-            .iter()
-            .any(|name| label.eq_ignore_ascii_case(name.as_bytes()));
+        let labelled = has_total_label(row);
         let adds_up = self.rows > 0 && row.values == self.values;
         self.ambiguous = None;
         if labelled && adds_up {
-            note("skipped a totals row; --raw-keys counts it as a key");
+            note(SKIPPED_TOTAL);
             return false;
         }
         if labelled && !std::mem::replace(&mut self.noted, true) {

@@ -144,6 +144,7 @@ fn each_line_of_a_request_log_is_one_request() {
         ("May\nKey\nx\n\"z\"\nx\n", 0),
         ("time;key\n1;x\n2;z\n3;x\n", 0),
         ("key,bytes,op\nx,5,get\nz,5,get\nx,5,set\n", 5),
+        ("key,bytes\nx,5\nz,5\nx,5\nTotal,15\n", 5),
     ] {
         assert_eq!(read(log, false).expect(log), requests(bytes), "{log:?}");
     }
