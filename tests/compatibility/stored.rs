@@ -33,26 +33,23 @@ async fn replaying_a_recorded_log_reproduces_every_epoch() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_recorded_log_snapshot_and_later_entries_reproduce_every_epoch() {
-    for name in [
-        "format-1/commands-snapshot",
-        "format-2/commands-snapshot",
-        "format-3/commands-snapshot",
-        "format-4/commands-snapshot",
-        "format-7/commands-snapshot",
-        "format-8/commands-snapshot",
-    ] {
+    for name in ["format-1/commands-snapshot", "format-8/commands-snapshot"] {
         Fixture::start(name).await.assert_checksums().await;
     }
 }
 
 #[tokio::test]
 #[ignore = "long(compatibility)"]
-async fn the_logs_and_log_snapshots_of_levels_5_and_6_reproduce_every_epoch() {
+async fn the_other_recorded_logs_and_log_snapshots_reproduce_every_epoch() {
     for name in [
+        "format-2/commands-snapshot",
+        "format-3/commands-snapshot",
+        "format-4/commands-snapshot",
         "format-5/commands-log",
         "format-5/commands-snapshot",
         "format-6/commands-log",
         "format-6/commands-snapshot",
+        "format-7/commands-snapshot",
     ] {
         Fixture::start(name).await.assert_checksums().await;
     }
