@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use annulus_membership::SlotTotals;
 use annulus_membership::{
-    ChangePhase, HandOver, OutageCause, Rejection, Report, RingCommand, RingConfig, WarmUp,
+    Change, ChangePhase, ForcedRemoval, HandOver, OutageCause, Rejection, Report, Requester,
+    RingCommand, RingConfig, WarmUp,
     condition::{Code, conditions},
     directive,
     removal::AtRisk,
@@ -572,5 +573,39 @@ fn an_agents_clean_stop_delays_the_removal_of_a_store_that_goes_on_serving() {
         assert_eq!(is_member(&world), outlives);
         run(&mut world, 30_000, |_, _| {});
         assert!(!is_member(&world));
+    }
+}
+
+#[test]
+fn the_drain_of_a_stopping_node_or_an_automatic_removal_cancels_a_repartition() {
+    for is_dead in [false, true] {
+        let mut world = ring(&["a1", "a2", "b1", "c1"]);
+        let repartition = RingCommand::Repartition {
+            hash: None,
+            seed: Some(7),
+            capable: world.ring_state().members.keys().cloned().collect(),
+        };
+        world.ring_command(repartition).unwrap();
+        let (node, seed) = (id("a2"), world.ring_state().config.seed);
+        let (by, change) = if is_dead {
+            world.falls_silent(&node);
+            world.run_until("the failover", |world| !world.owns(&node));
+            let removal = ForcedRemoval::default();
+            (Requester::Leader, Change::Remove { node, removal })
+        } else {
+            (Requester::Node, Change::Drain { node })
+        };
+        let requested = RingCommand::Requested {
+            by,
+            change,
+            expected_layout_epoch: None,
+        };
+        world.ring_command(requested).unwrap();
+        world.run_until("the change", |world| {
+            let mut changes = world.ring_state().changes.values();
+            changes.all(|record| record.phase == ChangePhase::Done)
+        });
+        let ring = world.ring_state();
+        assert_eq!((&ring.repartition, ring.config.seed), (&None, seed));
     }
 }

@@ -122,6 +122,10 @@ fn ordered_work(
             return refusal.map(Next::Propose);
         }
         if !waiting.accepted.is_empty() || !waiting.refused.is_empty() {
+            if ring.repartition.is_some() {
+                // Only a stopping or dead member's change can be queued now. It and the cutover would wait for each other.
+                return Some(Next::Propose(RingCommand::AbortRepartition));
+            }
             return idle.then_some(Next::Plan);
         }
         if !removal::given_up(ring).is_empty() {
