@@ -82,14 +82,6 @@ pub(crate) struct CatchUp {
     pub done: oneshot::Sender<Vec<Slot>>,
 }
 
-/// Why the current epoch is not adopted.
-#[derive(Clone, Debug)]
-pub(crate) struct AdoptionError {
-    pub message: String,
-    /// Damaged records keep the node from taking the view, without which it can neither serve nor be repaired.
-    pub stops_node: bool,
-}
-
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub config: AgentConfig,
@@ -130,7 +122,7 @@ pub(crate) struct Shared {
     pub found_old: Notify,
     pub status: watch::Sender<AgentStatus>,
     /// The error that epoch adoption is retrying, if any.
-    pub adoption_error: watch::Sender<Option<AdoptionError>>,
+    pub adoption_error: watch::Sender<Option<String>>,
     pub stop: CancellationToken,
     pub numbering: SlotNumbering,
     /// Staging replicas that failed a shadow read or are damaged.

@@ -19,12 +19,7 @@ const FAILS_OVER_BY_SLOT: u32 = 3;
 /// adopt an epoch or save the revocations, or an overdue scrub.
 pub(super) fn current(shared: &Shared, revocations: &Saver) -> Option<Problem> {
     let mut health = shared.store.inner().health();
-    let adoption_error = shared.adoption_error.borrow().clone();
-    if let Some(error) = adoption_error.as_ref().filter(|error| error.stops_node) {
-        let remedy = "it serves nothing; stop it, and see `annulus node rebuild --help`";
-        health = Health::Down(format!("{}; {remedy}", error.message));
-    }
-    let mut failure = adoption_error.map(|error| error.message);
+    let mut failure = shared.adoption_error.borrow().clone();
     let (view, trust) = (shared.guard.view(), shared.guard.trust());
     let (old, damage, scrub) = {
         let marks = shared.marks.get();

@@ -26,7 +26,7 @@ use tokio::{
 use tracing::{error, info};
 
 use crate::{
-    context::{AdoptionError, Shared},
+    context::Shared,
     control::wire::View,
     guard::trust::Trust,
     identity::{Identity, IdentityError},
@@ -223,11 +223,9 @@ impl Adopter {
                 let epoch = self.shared.guard.view().epoch();
                 error!(%error, %epoch, "epoch adoption step failed, retrying");
                 self.retry = Some(Box::pin(tokio::time::sleep(RETRY_DELAY)));
-                let is_damage = matches!(error, StepError::Store(StoreError::Damaged { .. }));
-                self.shared.adoption_error.send_replace(Some(AdoptionError {
-                    message: format!("cannot apply the current epoch: {error}"),
-                    stops_node: is_damage && self.failed_view.is_some(),
-                }));
+                self.shared
+                    .adoption_error
+                    .send_replace(Some(format!("cannot apply the current epoch: {error}")));
             } else if self.retry.is_none() {
                 self.shared.adoption_error.send_replace(None);
             }

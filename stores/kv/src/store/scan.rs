@@ -44,9 +44,14 @@ impl ReplicaReader {
 
     /// As [`Self::open`], by the replica's ID.
     pub fn of(shared: &Arc<Shared>, id: AreaId, slot: Slot) -> Result<Self, StoreError> {
+        Self::of_damaged(shared, id, slot)?.intact()
+    }
+
+    /// As [`Self::of`], also if the replica has lost rows.
+    pub fn of_damaged(shared: &Arc<Shared>, id: AreaId, slot: Slot) -> Result<Self, StoreError> {
         let copy = Copy::Live;
         let reader = Self::read(shared, id, slot)?;
-        reader.ok_or(StoreError::Missing { slot, copy })?.intact()
+        reader.ok_or(StoreError::Missing { slot, copy })
     }
 
     /// As [`Self::open`], also if the replica has lost rows.
@@ -200,6 +205,16 @@ impl ReplicaReader {
     pub fn records(&self) -> impl Iterator<Item = Result<Record, StoreError>> + Send + use<> {
         let records = self.parsed(self.area.extent.records(), rows::parse_record);
         records.filter(uncollected(self.area.collected))
+    }
+
+    /// As [`Self::records`], but it continues after a row that fails its checksum, and yields `None` for it.
+    pub fn salvage(&self) -> impl Iterator<Item = Result<Option<Record>, StoreError>> + use<> {
+        let floor = self.area.collected;
+        let is_hidden =
+            move |found: &Record| is_collected(floor, (found.version, found.value.as_deref()));
+        let parse = |key: &[u8], row: &[u8]| Some(rows::parse_record(key, row));
+        self.parsed(self.area.extent.records(), parse)
+            .filter(move |row| !matches!(row, Ok(Some(record)) if is_hidden(record)))
     }
 
     /// See [`annulus_agent::RangeStore::read_page`]. A cursor names the order of rows, and the last key.

@@ -63,7 +63,8 @@ impl Store {
         Ok(())
     }
 
-    /// Copies a replica's records into two hidden ones.
+    /// Copies a replica's records into two hidden ones. Damage must not fail that, because the node can be repaired
+    /// only after the split. The halves then get the readable records, and count as damaged.
     fn build_halves(
         &self,
         id: AreaId,
@@ -76,18 +77,26 @@ impl Store {
             let _ = sender.send([(); 2].map(|()| batch.create(slot, Role::Building, 0, order)));
         })?;
         let halves = created.recv().expect("the job has run");
-        let mut records = ReplicaReader::of(&self.inner.shared, id, slot)?
-            .records()
+        let mut records = ReplicaReader::of_damaged(&self.inner.shared, id, slot)?
+            .salvage()
             .peekable();
         while records.peek().is_some() {
             let (mut piece, mut bytes) = (Vec::<(AreaId, Record)>::new(), 0);
+            let mut is_damaged = false;
             while bytes < PIECE_BYTES
-                && let Some(record) = records.next().transpose()?
+                && let Some(row) = records.next().transpose()?
             {
+                let Some(record) = row else {
+                    is_damaged = true;
+                    continue;
+                };
                 bytes += record.payload_bytes() + size_of::<Record>();
                 piece.push((halves[slot_of(&record.key).index() % 2], record));
             }
             self.execute(move |batch| {
+                for half in halves {
+                    batch.touch(half).damaged |= is_damaged;
+                }
                 let mut piece = piece.iter();
                 piece.try_for_each(|(half, record)| batch.store_row(*half, record).map(drop))
             })?;

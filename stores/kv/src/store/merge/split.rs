@@ -67,6 +67,7 @@ impl Batch<'_> {
     fn adopt(&mut self, built: AreaId, mut half: Area) -> AreaId {
         let rows = self.touch(built);
         (half.extent, half.size, half.running) = (rows.extent, rows.size, rows.running);
+        half.damaged |= rows.damaged;
         half.unswept = false;
         self.catalog.put(built, half);
         built

@@ -134,3 +134,36 @@ fn rows_in_another_order_than_the_rings_are_rewritten_once_they_fit() {
     }
     assert!(HALVES.iter().all(|half| has_true_digest(&store, *half)));
 }
+
+#[test]
+fn a_damaged_replica_splits_into_halves_that_report_the_damage() {
+    let other_order = KeyHash {
+        seed: 7,
+        ..KeyHash::default()
+    };
+    for (ring, loses_all) in [KeyHash::default(), other_order]
+        .into_iter()
+        .flat_map(|ring| [(ring, false), (ring, true)])
+    {
+        let (dir, store) = live();
+        let keys = keys(400).filter(|key| Slot::of(ring.hash(key.as_bytes()), 2) == SLOT);
+        let records = fill(&store, SLOT, keys, 10);
+        let key = store.damage_record(SLOT).unwrap();
+        if loses_all {
+            store.lose_records(SLOT).unwrap();
+        }
+        let half_of = move |key: &[u8]| Slot::of(ring.hash(key), 3);
+        store.split(3, Arc::new(half_of)).unwrap();
+        drop(store);
+
+        let store = Store::open(dir.path()).unwrap();
+        let read = store.get(half_of(&key), &key);
+        assert!(matches!(read, Err(StoreError::Damaged { .. })), "{read:?}");
+        for half in HALVES {
+            let reports = damage::read_back(&store, half).unwrap();
+            assert!(reports == 1 || half != half_of(&key));
+        }
+        let left: u64 = HALVES.iter().map(|half| store.count(*half).unwrap()).sum();
+        assert_eq!(left as usize, if loses_all { 0 } else { records.len() - 1 });
+    }
+}
