@@ -39,6 +39,9 @@ pub type Change = (Bytes, Option<Bytes>);
 /// Receives a key and its value, and decides whether the scan continues.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
+/// As [`Visitor`], where a deleted key has no value.
+pub type EntryVisitor<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
+
 /// Opens the engine in a directory of its own, or creates it if that is empty. The second argument is the
 /// memory, in bytes, that it may use for caches and buffers.
 ///
@@ -177,6 +180,15 @@ pub trait Snapshot: Send + Sync {
     /// # Errors
     /// [`EngineError`].
     fn range(&self, range: Range<&[u8]>, visit: &mut Visitor<'_>) -> Result<()>;
+
+    /// As [`Self::range`], and also visits the deleted keys that the scan has to step over. Implement it if those cost
+    /// time, so that the store can learn to skip them.
+    ///
+    /// # Errors
+    /// [`EngineError`].
+    fn entries(&self, range: Range<&[u8]>, visit: &mut EntryVisitor<'_>) -> Result<()> {
+        self.range(range, &mut |key, value| visit(key, Some(value)))
+    }
 
     /// The value of `key`.
     ///

@@ -21,7 +21,7 @@ use super::{
     disk::Disk,
     rows::{SUMMARY_KEY, Summary},
 };
-use crate::engine::{Change, Engine, EngineError, Result, Snapshot, Upkeep};
+use crate::engine::{Change, Engine, EngineError, EntryVisitor, Result, Snapshot, Upkeep};
 
 /// A scan lets the engine close after this many bytes.
 const SCAN_PIECE_BYTES: usize = 4 << 20;
@@ -289,16 +289,42 @@ impl View {
         range: Range<Bytes>,
         mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<()> {
+        self.scan_in_pieces(
+            range,
+            |snapshot, range, visit| snapshot.range(range, &mut |key, row| visit(key, Some(row))),
+            |key, row| visit(key, row.unwrap_or_default()),
+        )
+    }
+
+    /// As [`Self::scan`], with the keys that the engine has deleted; see [`Snapshot::entries`].
+    pub fn scan_entries(
+        &self,
+        range: Range<Bytes>,
+        visit: impl FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()>,
+    ) -> Result<()> {
+        self.scan_in_pieces(
+            range,
+            |snapshot, range, visit| snapshot.entries(range, visit),
+            visit,
+        )
+    }
+
+    fn scan_in_pieces(
+        &self,
+        range: Range<Bytes>,
+        scan: impl Fn(&dyn Snapshot, Range<&[u8]>, &mut EntryVisitor<'_>) -> Result<()>,
+        mut visit: impl FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()>,
+    ) -> Result<()> {
         let mut next = Some(range.start);
         while let Some(from) = next.take().filter(|from| *from < range.end) {
             let mut bytes = 0;
             self.with(|snapshot| {
-                snapshot.range(&from[..]..&range.end[..], &mut |key, row| {
+                scan(snapshot, &from[..]..&range.end[..], &mut |key, row| {
                     if bytes >= SCAN_PIECE_BYTES {
                         next = Some(Bytes::copy_from_slice(key));
                         return ControlFlow::Break(());
                     }
-                    bytes += key.len() + row.len();
+                    bytes += key.len() + row.map_or(0, <[u8]>::len);
                     visit(key, row)
                 })
             })?;

@@ -12,6 +12,7 @@ mod replacement;
 mod room;
 mod salvage;
 mod shape;
+mod snapshot;
 
 #[cfg(test)]
 mod tests;
@@ -21,7 +22,7 @@ use std::{
     io,
     ops::Range,
     path::Path,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{Arc, Weak, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -32,7 +33,7 @@ use fjall::{
     compaction::{Leveled, filter::Factory},
     config::{BlockSizePolicy, PartitioningPolicy, PinningPolicy},
 };
-use lsm_tree::{InternalValue, Memtable};
+use lsm_tree::Memtable;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -40,8 +41,9 @@ use self::{
     compactor::Compactor,
     room::{Gauge, Room},
     shape::{MAX_L0_RUNS, Shape},
+    snapshot::{Layers, TreeSnapshot},
 };
-use super::{Change, Check, Engine, EngineError, Result, Snapshot, Upkeep, Visitor};
+use super::{Change, Check, Engine, EngineError, Result, Snapshot, Upkeep};
 
 const KEYSPACE: &str = "rows";
 /// The folder of the keyspace's tables.
@@ -105,6 +107,7 @@ pub(super) fn open_checked(
         compactor: Compactor::start(dir, rows.clone(), gauge.clone(), max_unit)?,
         visible: Mutex::new(database.seqno()),
         recent: Mutex::default(),
+        sealed: Mutex::default(),
         writing: Mutex::default(),
         max_unit,
         gauge,
@@ -137,6 +140,8 @@ struct Fjall {
     visible: Mutex<SeqNo>,
     /// The memtable and `visible` after the last commit. The tree has them too, behind a lock that it holds during I/O.
     recent: Mutex<Option<(Arc<Memtable>, SeqNo)>>,
+    /// The memtable of the last flush that this process has started.
+    sealed: Mutex<Weak<Memtable>>,
     writing: Mutex<Writing>,
     /// The size of a memtable on a disk with ample space.
     max_unit: u64,
@@ -200,6 +205,7 @@ impl Fjall {
                 .persist(PersistMode::SyncData)
                 .map_err(error)?;
             *self.recent.lock() = None;
+            *self.sealed.lock() = Arc::downgrade(&self.rows.tree.active_memtable());
             self.rows.rotate_memtable().map_err(error)?;
             self.writing.lock().last_flush = Some(Instant::now());
             self.compactor.wake();
@@ -287,10 +293,11 @@ impl Engine for Fjall {
             *visible,
             self.rows.tree.get_version_history_lock().latest_version(),
         );
+        let layers = Layers::of(&self.rows, &version.active_memtable, &self.sealed);
         drop(visible);
         Ok(Box::new(TreeSnapshot {
             seqno,
-            memtable: version.active_memtable.clone(),
+            layers,
             reports: self.compactor.reports().clone(),
             scan: Box::new(move |range| {
                 let range = range.start.to_vec()..range.end.to_vec();
@@ -396,38 +403,6 @@ impl Engine for Fjall {
             }
         }
         Ok(())
-    }
-}
-
-type Rows = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>;
-/// A closure, because lsm-tree does not export the type of the version that it holds.
-type Scan = Box<dyn Fn(Range<&[u8]>) -> Rows + Send + Sync>;
-
-/// Holds the memtables and tables of one moment. fjall's snapshot would hold all later ones too.
-struct TreeSnapshot {
-    seqno: SeqNo,
-    memtable: Arc<Memtable>,
-    scan: Scan,
-    reports: salvage::Reports,
-}
-
-impl Snapshot for TreeSnapshot {
-    fn range(&self, range: Range<&[u8]>, visit: &mut Visitor<'_>) -> Result<()> {
-        for row in (self.scan)(range.clone()) {
-            let row = self.reports.note(range.clone(), row.map_err(read_error))?;
-            if visit(&row.key.user_key, &row.value).is_break() {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        // A scan would step through every version of a busy key.
-        match self.memtable.get(key, self.seqno) {
-            Some(row) => Ok((!row.is_tombstone()).then(|| Bytes::copy_from_slice(&row.value))),
-            None => super::first_value(self, key),
-        }
     }
 }
 

@@ -105,3 +105,38 @@ fn an_io_error_is_damage_when_reading_but_not_when_writing() {
         EngineError::NoDescriptors
     ));
 }
+
+#[test]
+fn lookups_and_entries_match_a_scan_while_rows_move_through_the_layers() {
+    let dir = crate::store::tests::scratch();
+    let (engine, mut rng) = (open(dir.path(), 0).unwrap(), fastrand::Rng::with_seed(1));
+    let key = |number: u32| Bytes::from(number.to_be_bytes().to_vec());
+    let mut snapshots = Vec::new();
+    for round in 0..150_u8 {
+        let value = Bytes::from(vec![round; 8_000]);
+        // Key 1 gets more versions than a scan steps over.
+        let numbers: BTreeSet<u32> = (0..10).map(|_| rng.u32(..KEYS)).chain([1]).collect();
+        let change = |number| (key(number), rng.bool().then(|| value.clone()));
+        let changes: Vec<Change> = numbers.into_iter().map(change).collect();
+        engine.commit(&changes, false).unwrap();
+        if round % 10 == 9 || rng.u8(..10) == 0 {
+            snapshots.push(engine.snapshot().unwrap());
+        }
+    }
+    assert!(!table_files(dir.path()).is_empty());
+    for snapshot in snapshots {
+        let (mut scanned, mut entries) = (Vec::new(), Vec::new());
+        let scan = snapshot.range(&[0][..]..&[1], &mut |key, value| {
+            scanned.push((Bytes::copy_from_slice(key), value[0]));
+            ControlFlow::Continue(())
+        });
+        let step = snapshot.entries(&[0][..]..&[1], &mut |key, value| {
+            entries.extend(value.map(|value| (Bytes::copy_from_slice(key), value[0])));
+            ControlFlow::Continue(())
+        });
+        scan.and(step).unwrap();
+        let get = |key: Bytes| Some((key.clone(), snapshot.get(&key).unwrap()?[0]));
+        let found: Vec<_> = (0..KEYS).map(key).filter_map(get).collect();
+        assert!(!scanned.is_empty() && entries == scanned && found == scanned);
+    }
+}
