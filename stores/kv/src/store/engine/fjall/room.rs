@@ -111,6 +111,9 @@ impl Gauge {
     }
 }
 
+/// A merge's last table is among this many of the newest, because flushes go on meanwhile.
+const RECENT_TABLES: usize = 3;
+
 struct Filters(Arc<Gauge>);
 
 // The engine requires it. The gauge's lock guards one value, which is replaced whole.
@@ -149,6 +152,25 @@ impl CompactionFilter for Filter {
             }
         }
         Ok(Verdict::Keep)
+    }
+
+    /// lsm-tree syncs a merge's last table under the lock that every read and commit takes. On a slow disk that would stop
+    /// the node for seconds, so this leaves it little to write. A failure shows in that sync too.
+    fn finish(self: Box<Self>) {
+        let files = self.gauge.dir.join(super::TABLES).read_dir();
+        let paths = files
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|file| file.path());
+        let mut paths: Vec<PathBuf> = paths.collect();
+        // A table's name is its number.
+        paths.sort_unstable_by(|left, right| {
+            (left.as_os_str().len(), left).cmp(&(right.as_os_str().len(), right))
+        });
+        for path in paths.iter().rev().take(RECENT_TABLES) {
+            drop(std::fs::File::open(path).and_then(|table| table.sync_data()));
+        }
     }
 }
 
