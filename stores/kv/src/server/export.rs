@@ -5,8 +5,9 @@ use std::sync::Arc;
 use annulus_agent::{
     guard::{Intent, Place, Refusal},
     simulated,
-    store::{Page, RangeStore},
+    store::Page,
 };
+use annulus_daemon::budget::current_connection;
 use annulus_ring::{Position, Slot};
 use annulus_security::{Caller, Role};
 use bytes::Bytes;
@@ -17,11 +18,12 @@ use tonic::{Request, Response, Status};
 use crate::{
     limits::{MAX_EXPORT_SLOTS, check_tag},
     pb::{self, export_server::Export, page_result},
-    refused::{Cause, RENUMBERED, Refused},
+    refused::{Cause, RENUMBERED, Refused, exhausted},
     server::{
         node::Node,
         service::{KvService, RequestMeta, result_label},
     },
+    store::Store,
     tags::records::is_reserved,
     wire,
 };
@@ -96,8 +98,9 @@ impl ExportService {
             };
             page
         };
-        // Tombstones are waited for too: an unacknowledged one hides an acknowledged value.
-        let found: Vec<_> = page.records.iter().map(|record| record.version).collect();
+        // The page shows no tombstones, but an unacknowledged one hides an acknowledged value.
+        let pending = lane.pending();
+        let found: Vec<_> = pending.iter().map(|write| write.record.version).collect();
         node.finish_read(&admission, &lane, found, meta.deadline)
             .await?;
         node.guard
@@ -114,11 +117,11 @@ impl ExportService {
         max_bytes: usize,
     ) -> Result<Page, Cause> {
         let max_records = simulated::page_records(max_bytes.div_ceil(RECORD_OVERHEAD));
-        let store = &self.0.store;
-        let read = store
-            .read(move |store| store.read_page(slot, after.as_deref(), max_records, max_bytes));
-        let page = read.await?;
-        page.ok_or_else(|| Cause::Unavailable("the store cannot read pages".to_owned()))
+        let read = move |store: &Store| {
+            let snapshot = store.snapshot(slot)?;
+            snapshot.page(after.as_deref(), max_records, max_bytes)
+        };
+        Ok(self.0.store.read(read).await?)
     }
 }
 
@@ -245,6 +248,10 @@ impl Export for ExportService {
             return Err(Status::invalid_argument(format!(
                 "the request has {count} slots, at most {MAX_EXPORT_SLOTS} are allowed; split it"
             )));
+        }
+        let mut memory = self.0.budget.charge(current_connection());
+        if count > 0 && !memory.try_add(RESPONSE_BYTES) {
+            return Err(exhausted());
         }
         let meta = &RequestMeta::new(&self.0, request.stamp, request.timeout_ms);
         let (numbering, room) = (request.numbering.as_ref(), &Mutex::new(RESPONSE_BYTES));

@@ -9,10 +9,12 @@ use std::{
 use annulus_agent::store::{Copy, CopyCursor, Record, StoreError, Stray};
 use annulus_ring::{Epoch, Position, Slot};
 use bytes::Bytes;
+use parking_lot::MutexGuard;
 
 use super::{
     Shared, StoreFault,
     catalog::{Area, AreaId, Catalog, Role, is_collected},
+    dead,
     rows::{self, SUMMARY_KEY, Summary},
     undo::{Delta, Noted},
 };
@@ -23,6 +25,7 @@ mod intake;
 mod repartition;
 mod roles;
 mod split;
+mod survey;
 mod sweep;
 
 pub(super) use corrections::Correction;
@@ -53,6 +56,7 @@ impl From<EngineError> for Fault {
 pub(super) struct Batch<'a> {
     shared: &'a Shared,
     pub catalog: &'a mut Catalog,
+    dead: MutexGuard<'a, dead::Index>,
     changes: BTreeMap<Bytes, Option<Bytes>>,
     touched: BTreeMap<AreaId, Touched>,
     removed: BTreeSet<AreaId>,
@@ -143,6 +147,7 @@ impl<'a> Batch<'a> {
         Self {
             shared,
             catalog,
+            dead: shared.dead.index.lock(),
             changes: BTreeMap::new(),
             touched: BTreeMap::new(),
             removed: BTreeSet::new(),
@@ -157,6 +162,10 @@ impl<'a> Batch<'a> {
     /// Returns the rows to commit, and what to show readers afterward.
     pub fn close(mut self) -> (Vec<Change>, Outcome) {
         self.catalog.summary.commits += 1;
+        let is_level_9 = !self.shared.has_lineage.load(Relaxed);
+        self.dead
+            .apply(&mut self.changes, &mut self.catalog.summary, is_level_9);
+        self.shared.dead.publish(&self.dead);
         let mut outcome = Outcome {
             summary: self.catalog.summary.clone(),
             areas: Vec::new(),
@@ -362,6 +371,7 @@ impl<'a> Batch<'a> {
             area.newest_tombstone = area.newest_tombstone.max(Some(record.version));
             let version = rows::position_bytes(record.version);
             self.put_row(rows::tombstone_key(&row_key), &[&version]);
+            self.sample_delete(id, &row_key, record.version);
         }
         let (header, value) = rows::record_parts(record);
         self.put_row(row_key, &[&header, value]);
@@ -404,6 +414,7 @@ impl<'a> Batch<'a> {
         }
         self.touch(id).discount(key, body);
         self.unindex(id, &row_key, body);
+        self.sample_delete(id, &row_key, version);
         self.changes.insert(row_key, None);
         Ok(true)
     }

@@ -6,6 +6,7 @@
 //!   2 family hash key          -> term, seq, value            each key's newest record
 //!   3 family hash key          -> term, seq                   an index of the tombstones
 //!   4 area term seq            -> key                         an index of recent versions, for tails
+//!   5 basis start              -> rows, end                   ranges of records without a value
 //! ```
 //!
 //! A replica's records are a range of hashes within a *family*. The halves of a split slot share their
@@ -35,6 +36,11 @@ const AREA: u8 = 1;
 const RECORD: u8 = 2;
 const TOMBSTONE: u8 = 3;
 const VERSION: u8 = 4;
+const DEAD: u8 = 5;
+/// The keys of all replicas' records.
+pub(super) const RECORDS: Range<&[u8]> = &[RECORD]..&[TOMBSTONE];
+/// The keys of the stored [dead ranges](super::dead).
+pub(super) const DEAD_RANGES: Range<&[u8]> = &[DEAD]..&[DEAD + 1];
 /// The keys of the catalog.
 pub(super) const AREAS: Range<&[u8]> = &[AREA]..&[RECORD];
 
@@ -170,6 +176,15 @@ pub(super) fn parse_row<'a>(row_key: &[u8], row: &'a [u8]) -> Option<Body<'a>> {
     parse_body(unseal(row_key, row)?)
 }
 
+/// Whether an entry of the records' table is a tombstone, of the store or of the engine.
+pub(super) fn is_dead(row_key: &[u8], row: Option<&[u8]>) -> bool {
+    // The length spares a value its checksum.
+    let is_tombstone = |row: &[u8]| {
+        row.len() == 17 + CHECKSUM_BYTES && matches!(parse_row(row_key, row), Some((_, None)))
+    };
+    row.is_none_or(is_tombstone)
+}
+
 pub(super) fn record(key: &[u8], (version, value): Body<'_>) -> Record {
     Record {
         key: Bytes::copy_from_slice(key),
@@ -216,6 +231,22 @@ pub(super) fn ranges(id: AreaId, area: &Area) -> impl Iterator<Item = Range<Byte
     all.into_iter().filter(|range| !range.is_empty())
 }
 
+pub(super) fn dead_key(basis: u64, start: &[u8]) -> Bytes {
+    numbered(DEAD, basis, start)
+}
+
+pub(super) fn dead_row(key: &[u8], rows: u64, end: &[u8]) -> Bytes {
+    seal(key, &[&rows.to_be_bytes(), end])
+}
+
+/// A dead range and the number of its rows, if it was stored under `basis`.
+pub(super) fn parse_dead(basis: u64, key: &[u8], row: &[u8]) -> Option<(Range<Bytes>, u64)> {
+    let start = key.strip_prefix(&dead_key(basis, &[])[..])?;
+    let (rows, end) = unseal(key, row)?.split_first_chunk()?;
+    let range = Bytes::copy_from_slice(start)..Bytes::copy_from_slice(end);
+    Some((range, u64::from_be_bytes(*rows)))
+}
+
 pub(super) fn area_key(id: AreaId) -> Bytes {
     numbered(AREA, id.0, &[])
 }
@@ -234,6 +265,10 @@ pub(super) struct Summary {
     /// Set while a conversion in either direction runs. A file of format 1 then takes precedence.
     #[prost(message, optional, tag = "4")]
     pub conversion: Option<Conversion>,
+    /// Only the dead ranges that were stored under this number are valid, and none under 0. A release that does not
+    /// maintain them drops the number with its first commit.
+    #[prost(uint64, tag = "5")]
+    pub dead_basis: u64,
 }
 
 /// How far the conversion from format 1 has come.

@@ -33,7 +33,9 @@ pub(super) struct ReplicaReader {
     pub area: Area,
     /// Whether the replica has received a position above its watermark.
     pending: bool,
-    view: Arc<View>,
+    pub view: Arc<View>,
+    /// The number of commits that the view shows.
+    pub commits: Option<u64>,
     pub shared: Arc<Shared>,
 }
 
@@ -89,6 +91,7 @@ impl ReplicaReader {
             area,
             pending,
             view: Arc::new(view),
+            commits,
             shared: shared.clone(),
         }))
     }
@@ -100,11 +103,11 @@ impl ReplicaReader {
         }
     }
 
-    fn damaged(&self) -> StoreError {
+    pub fn damaged(&self) -> StoreError {
         self.shared.damaged(self.id, self.area.slot)
     }
 
-    fn failed(&self, error: EngineError) -> StoreError {
+    pub fn failed(&self, error: EngineError) -> StoreError {
         self.shared.read_failed(self.id, self.area.slot, error)
     }
 
@@ -217,13 +220,13 @@ impl ReplicaReader {
             .filter(move |row| !matches!(row, Ok(Some(record)) if is_hidden(record)))
     }
 
-    /// See [`annulus_agent::RangeStore::read_page`]. A cursor names the order of rows, and the last key.
-    pub fn page(
-        &self,
-        after: Option<&[u8]>,
-        max_records: usize,
-        max_bytes: usize,
-    ) -> Result<Page, StoreError> {
+    /// The cursor of a page that ends with `key`. It also names the order of rows.
+    pub fn cursor(&self, key: &[u8]) -> Bytes {
+        [&self.area.extent.order_id(), key].concat().into()
+    }
+
+    /// The rows that follow a cursor.
+    pub fn rows_after(&self, after: Option<&[u8]>) -> Result<Range<Bytes>, StoreError> {
         let (extent, mut range) = (self.area.extent, self.area.extent.records());
         if let Some(after) = after {
             let key = after.strip_prefix(&extent.order_id());
@@ -233,6 +236,17 @@ impl ReplicaReader {
             })?;
             range.start = range.start.max(successor(&extent.record_key(key)));
         }
+        Ok(range)
+    }
+
+    /// See [`annulus_agent::RangeStore::read_page`].
+    pub fn page(
+        &self,
+        after: Option<&[u8]>,
+        max_records: usize,
+        max_bytes: usize,
+    ) -> Result<Page, StoreError> {
+        let range = self.rows_after(after)?;
         let (mut records, mut bytes, mut next) = (Vec::<Record>::new(), 0, None);
         self.try_scan(range, |row_key, row| {
             let (key, body) = (rows::client_key(row_key), rows::parse_row(row_key, row)?);
@@ -242,7 +256,7 @@ impl ReplicaReader {
             bytes += key.len() + body.1.map_or(0, <[u8]>::len);
             match records.last() {
                 Some(last) if records.len() >= max_records || bytes > max_bytes => {
-                    next = Some([&extent.order_id(), &last.key[..]].concat().into());
+                    next = Some(self.cursor(&last.key));
                 }
                 _ => records.push(rows::record(key, body)),
             }

@@ -15,6 +15,7 @@ use crate::{
 
 mod conversion;
 mod damage;
+mod dead;
 mod directory;
 mod every_file;
 mod explore;

@@ -32,6 +32,7 @@ pub(in crate::store) struct Correction {
 impl Batch<'_> {
     /// Stops reads of the replicas that have rows in `lost`, until their next read-back.
     pub fn mark_damaged(&mut self, lost: &Range<Bytes>) {
+        self.dead.clear(&mut self.catalog.summary);
         // The catalog in memory is whole. Write it again, and hide older rows of replicas that are gone.
         for id in (1..=self.catalog.summary.last_area).map(AreaId) {
             if lost.contains(&rows::area_key(id)) {

@@ -163,6 +163,7 @@ impl Batch<'_> {
         budget: &mut Budget,
     ) -> Result<bool, Fault> {
         let area = self.catalog.area(id).expect("the id came from the catalog");
+        self.dead.forget(&area.extent.records());
         let ranges = Vec::from_iter(rows::ranges(id, area));
         let (mut keys, mut rest, mut fresh) = (Vec::new(), None, None);
         if from.is_empty() {
