@@ -11,6 +11,7 @@
 
 mod catalog;
 mod commit_mark;
+mod dead;
 mod directory;
 mod disk;
 mod doubt;
@@ -21,6 +22,7 @@ mod error;
 pub(crate) mod file_system;
 mod handle;
 mod in_place;
+mod job_queue;
 mod lineage;
 mod merge;
 mod progress;
@@ -71,6 +73,7 @@ pub use self::downgrade::{Downgrade, downgrade};
 pub use self::error::OpenError;
 use self::{
     catalog::{Area, AreaId, Catalog, Role},
+    dead::DeadRanges,
     directory::Directory,
     disk::{Claim, Disk},
     handle::Handle,
@@ -159,6 +162,8 @@ struct Shared {
     damaged_file: Mutex<Option<PathBuf>>,
     /// For tests: the disk counts as full, whatever is measured.
     pretends_full: AtomicBool,
+    /// For tests: the bytes that the disk writes in a second, or 0.
+    disk_speed: AtomicU64,
     /// For tests: commits cannot read half of the rows.
     fails_commits: AtomicBool,
     /// Whether the ring may hold revived records; see [`lineage`].
@@ -169,6 +174,7 @@ struct Shared {
     committing_since: Mutex<Option<tokio::time::Instant>>,
     /// The metadata of all replicas, as last committed. It is never ahead of the disk.
     catalog: RwLock<Catalog>,
+    dead: DeadRanges,
     undo: Undo,
     broken: OnceLock<StoreFault>,
     fault: watch::Sender<Option<StoreFault>>,
@@ -210,6 +216,15 @@ impl Shared {
             return Some(Space::new(0, None, true));
         }
         self.disk()?.measure()
+    }
+
+    /// See [`Store::pretend_slow`].
+    fn delay_commit(&self, changes: &[engine::Change]) {
+        if let speed @ 1.. = self.disk_speed.load(Relaxed) {
+            let size = |(key, row): &engine::Change| key.len() + row.as_ref().map_or(0, Bytes::len);
+            let bytes = changes.iter().map(size).sum::<usize>() as u64;
+            std::thread::sleep(Duration::from_micros(bytes * 1_000_000 / speed));
+        }
     }
 
     /// `None` on a simulated disk.
@@ -354,15 +369,17 @@ impl Store {
         lock: Option<File>,
         start: impl FnOnce(Committer) -> Result<Writer, OpenError>,
     ) -> Result<Self, OpenError> {
-        let (catalog, suspects) =
+        let (mut catalog, suspects) =
             scan::load(&engine).map_err(|error| OpenError::engine(path, error))?;
         let shared = Arc::new(Shared {
+            dead: DeadRanges::load(&engine, &mut catalog.summary),
             engine,
             key_hash: Mutex::default(),
             last_stop: AtomicU64::new(0),
             suspects: Mutex::new(suspects),
             damaged_file: Mutex::default(),
             pretends_full: AtomicBool::new(false),
+            disk_speed: AtomicU64::new(0),
             fails_commits: AtomicBool::new(false),
             has_lineage: AtomicBool::new(true),
             swept_tombstones: Counter::default(),
@@ -442,6 +459,12 @@ impl Store {
     #[doc(hidden)]
     pub fn pretend_full(&self, full: bool) {
         self.shared().pretends_full.store(full, Relaxed);
+    }
+
+    /// For tests and benchmarks: makes commits as slow as on a disk of this speed. 0 ends that.
+    #[doc(hidden)]
+    pub fn pretend_slow(&self, bytes_per_second: u64) {
+        self.shared().disk_speed.store(bytes_per_second, Relaxed);
     }
 
     /// For tests: makes the writes of keys whose last byte is odd fail, as a lack of file descriptors can.

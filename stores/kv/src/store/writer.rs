@@ -2,7 +2,7 @@
 //! and then reports their results.
 //!
 //! Disk latency therefore limits the latency of a write, but not the throughput. The jobs of one slot run
-//! in the order of submission.
+//! in the order of submission, except that writes [pass copies and repairs](super::job_queue).
 //!
 //! Jobs that start ownership terms are committed first and without a sync, because their slots accept no
 //! writes meanwhile. The next sync makes them durable, and every write in the new term waits for that. So are
@@ -25,15 +25,13 @@ use super::{
     Acknowledged, Shared, StoreFault,
     catalog::Catalog,
     in_place::InPlace,
+    job_queue::JobQueue,
     merge::{Batch, Fault, Merge, Outcome},
 };
 use crate::engine::EngineError;
 
-/// The capacity of the job queue. `MAX_PENDING` limits an owner's writes before they get here.
+/// The capacity of the job queue. The node's backpressure limits the bytes of writes before they get here.
 const QUEUE_CAPACITY: usize = 32_768;
-/// Limits on the jobs and payload bytes of one transaction.
-const MAX_JOBS: usize = 4_096;
-const MAX_BYTES: usize = 4 << 20;
 /// How often the engine's background work is looked after.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -46,6 +44,8 @@ pub(super) enum Work {
     Merge(Merge),
     /// Changes only the metadata of these slots, in a way that a crash may undo.
     Unsynced(Vec<Slot>, Other),
+    /// As `Unsynced`, for work that may run before earlier copies and repairs of its slots.
+    Acknowledge(Vec<Slot>, Other),
     /// Any other operation, as a closure.
     Other(Other),
 }
@@ -74,20 +74,20 @@ impl Work {
             }
             Ok(())
         };
-        Self::Unsynced(slots, Box::new(work))
+        Self::Acknowledge(slots, Box::new(work))
     }
 
-    fn payload_bytes(&self) -> usize {
+    pub fn payload_bytes(&self) -> usize {
         match self {
             Self::Merge(merge) => merge.records.iter().map(Record::payload_bytes).sum(),
-            Self::Unsynced(..) | Self::Other(_) => 0,
+            Self::Unsynced(..) | Self::Acknowledge(..) | Self::Other(_) => 0,
         }
     }
 }
 
 pub(super) struct Job {
-    work: Work,
-    done: Done,
+    pub work: Work,
+    pub done: Done,
 }
 
 impl Job {
@@ -214,39 +214,37 @@ fn run(mut committer: Committer, waiting: &Receiver<Job>) {
     let shared = committer.shared.clone();
     let _panic_guard = PanicGuard(&shared);
     let mut upkeep_at = Instant::now() + UPKEEP_INTERVAL;
+    let mut queue = JobQueue::default();
     loop {
-        let mut jobs = Vec::new();
-        if !committer.sweeping {
+        if !committer.sweeping && queue.is_empty() {
             match waiting.recv_timeout(upkeep_at.saturating_duration_since(Instant::now())) {
-                Ok(job) => jobs.push(job),
+                Ok(job) => queue.push(job),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
         }
-        let mut bytes = 0;
-        while jobs.len() < MAX_JOBS && bytes < MAX_BYTES {
+        while queue.has_room() {
             match waiting.try_recv() {
-                Ok(job) => {
-                    bytes += job.work.payload_bytes();
-                    jobs.push(job);
-                }
+                Ok(job) => queue.push(job),
                 Err(TryRecvError::Empty) => break,
-                Err(TryRecvError::Disconnected) if jobs.is_empty() => return,
+                Err(TryRecvError::Disconnected) if queue.is_empty() => return,
                 Err(TryRecvError::Disconnected) => break,
             }
         }
+        let (jobs, began) = (queue.take(), Instant::now());
         // The timer detects a stalled disk. Other jobs, such as doubling the slots, may
         // compute for a long time, so for them only the commit is timed.
         let timed = jobs.iter().all(|job| !matches!(job.work, Work::Other(_)));
         *shared.committing_since() = timed.then(tokio::time::Instant::now);
         let mut done = committer.execute(jobs);
         *shared.committing_since() = None;
+        queue.note_commit(began.elapsed());
         if done.is_ok() && upkeep_at <= Instant::now() {
             done = committer.upkeep();
             upkeep_at = Instant::now() + UPKEEP_INTERVAL;
         }
         if let Err(fault) = done {
-            while let Ok(job) = waiting.recv() {
+            for job in queue.into_jobs().chain(waiting) {
                 job.refuse(&fault);
             }
             return;
@@ -325,6 +323,10 @@ impl Committer {
         let live_bytes = catalog.dropped.is_empty().then(|| catalog.footprint());
         let upkeep = shared.engine.maintain(live_bytes).map_err(fail)?;
         shared.compactions.inc_by(upkeep.compactions);
+        if upkeep.compactions > 0 {
+            shared.dead.index.lock().verify_all();
+        }
+        self.sweeping |= shared.dead.needs_survey();
         // Also notices the engine's needs while no write arrives.
         shared.space();
         let Some(lost) = upkeep.unreadable else {
@@ -356,7 +358,7 @@ fn take_unsynced(jobs: &mut Vec<Job>) -> Vec<Job> {
             before.insert(merge.slot);
             false
         }
-        Work::Unsynced(slots, _) => {
+        Work::Unsynced(slots, _) | Work::Acknowledge(slots, _) => {
             let free = overtakes && slots.iter().all(|slot| !before.contains(slot));
             if !free {
                 before.extend(slots);
@@ -391,15 +393,17 @@ fn commit(
             return Err(Fault::Refused(fault.clone().into()));
         }
         let mut batch = Batch::open(shared, catalog);
-        // First, because it scans the engine's rows, which lack the jobs' changes.
-        let swept = synced && batch.sweep()?;
+        // First, because they scan the engine's rows, which lack the jobs' changes.
+        let swept = synced && batch.survey()? | batch.sweep()?;
         if jobs.len() == 0 && batch.is_empty() {
             return Ok((None, swept));
         }
         for job in jobs.by_ref() {
             let done = match job.work {
                 Work::Merge(merge) => batch.merge(merge),
-                Work::Unsynced(_, work) | Work::Other(work) => work(&mut batch),
+                Work::Unsynced(_, work) | Work::Acknowledge(_, work) | Work::Other(work) => {
+                    work(&mut batch)
+                }
             };
             match done {
                 Ok(()) => answers.push((job.done, Ok(()))),
@@ -419,6 +423,7 @@ fn commit(
         let started = Instant::now();
         let timed_since = *shared.committing_since();
         *shared.committing_since() = timed_since.or(Some(tokio::time::Instant::now()));
+        shared.delay_commit(&changes);
         let committed = shared
             .engine
             .commit(changes, outcome.summary.commits, synced);
@@ -476,7 +481,9 @@ mod tests {
         let taken = take_unsynced(&mut jobs);
         let slots = taken.iter().map(|job| match &job.work {
             Work::Unsynced(slots, _) => slots[0],
-            Work::Merge(_) | Work::Other(_) => panic!("not the start of a term"),
+            Work::Merge(_) | Work::Acknowledge(..) | Work::Other(_) => {
+                panic!("not the start of a term")
+            }
         });
         assert_eq!(slots.collect::<Vec<_>>(), [Slot(2)]);
         assert_eq!(jobs.len(), 4);
