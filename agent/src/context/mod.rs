@@ -22,7 +22,7 @@ use crate::{
         assignment::Assignment, board::Board, damage::Damage, faults::Faults, fetches::Fetches,
         intake::Intake, outage::Outage, reachability::Detours, read_back::ReadBacks,
         restart::Restart, space::DiskSpace, suspect::SuspectReplicas, telemetry::Telemetry,
-        throttle::Throttles,
+        throttle::Throttles, tombstone_ages::TombstoneAges,
     },
     guard::{EpochGuard, NodeView},
     identity::{IdentityFile, marks::MarkFile, view_log::ViewLog},
@@ -52,6 +52,7 @@ pub(crate) mod space;
 mod suspect;
 pub(crate) mod telemetry;
 pub(crate) mod throttle;
+pub(crate) mod tombstone_ages;
 
 /// The maximum number of read transactions that are open for peers at once, for whole slots and again
 /// for tails.
@@ -105,6 +106,7 @@ pub(crate) struct Shared {
     pub scans: Semaphore,
     pub read_backs: ReadBacks,
     pub damage: Damage,
+    pub tombstone_ages: parking_lot::Mutex<TombstoneAges>,
     /// The newest directive whose epoch this node has adopted.
     pub directive: watch::Sender<Arc<Directive>>,
     /// What the service of an exclusive ring must do. `None` on other rings, and while the node must not serve.
@@ -185,6 +187,7 @@ impl Shared {
             read_backs: ReadBacks::default(),
             clocks: Mutex::default(),
             damage: Damage::default(),
+            tombstone_ages: TombstoneAges::load(&config.dir).into(),
             directive: watch::Sender::default(),
             assignment: watch::Sender::new(None),
             leader: watch::Sender::new(None),

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeSet,
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use annulus_ring::{Epoch, Slot};
@@ -15,11 +15,15 @@ pub(crate) const DAY_SECONDS: u64 = 24 * 3_600;
 
 /// Seconds since the Unix epoch, or the simulated time.
 pub(crate) fn now_seconds() -> u64 {
+    wall_time().as_secs()
+}
+
+/// The time since the Unix epoch, or the simulated time.
+pub(crate) fn wall_time() -> Duration {
     let real = || SystemTime::now().duration_since(UNIX_EPOCH).ok();
     annulus_util::clock::simulated()
         .or_else(real)
         .unwrap_or_default()
-        .as_secs()
 }
 
 /// The damage that was found in this directory's replicas.

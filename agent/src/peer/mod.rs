@@ -596,12 +596,12 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<v1::CollectResponse>, Status> {
         sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
         let request = request.into_inner();
-        let (slots, verify) = (request.slots, request.verify);
+        let (slots, verify, mut ages) = (request.slots, request.verify, request.ages);
         let sender = self.source_stamp(request.stamp, 0, false)?;
-        if slots.len() > COLLECT_SLOTS {
+        let count = slots.len().max(ages.len());
+        if count > COLLECT_SLOTS {
             return Err(Status::invalid_argument(format!(
-                "the request has {} slots, expected at most {COLLECT_SLOTS}",
-                slots.len()
+                "the request has {count} slots, expected at most {COLLECT_SLOTS}"
             )));
         }
         if !self.shared.store.inner().can_collect() {
@@ -616,6 +616,17 @@ impl peer_server::Peer for PeerService {
         let is_owned = |slot: &Slot| {
             view.sets(*slot).owner() == Some(owner) && view.last_change(*slot) <= sender.epoch
         };
+        ages.retain(|age| is_owned(&Slot(age.slot)));
+        self.shared
+            .tombstone_ages
+            .lock()
+            .adopt(&view, &ages, self.shared.floors());
+        let known =
+            |age: &v1::TombstoneAge| self.shared.tombstone_ages.lock().message(Slot(age.slot));
+        let ages = ages.iter().filter_map(known).collect();
+        if slots.is_empty() {
+            return Ok(Response::new(v1::CollectResponse { slots, ages }));
+        }
         let (done, caught_up) = oneshot::channel();
         let catch_up = CatchUp {
             slots: slots.into_iter().map(Slot).filter(is_owned).collect(),
@@ -627,7 +638,7 @@ impl peer_server::Peer for PeerService {
         let slots = caught_up.await;
         let slots = slots.map_err(|_| Status::unavailable("this node is shutting down"))?;
         let slots = slots.into_iter().map(|slot| slot.0).collect();
-        Ok(Response::new(v1::CollectResponse { slots }))
+        Ok(Response::new(v1::CollectResponse { slots, ages }))
     }
 
     async fn read_batch(

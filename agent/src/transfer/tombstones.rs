@@ -5,7 +5,7 @@
 //!     --> the owner raises its floor --> replicas learn the floor with their next tail
 //! ```
 //!
-//! Nothing here is persisted: a restart or a new owner starts the grace period again.
+//! The grace period follows the [ages](crate::context::tombstone_ages) that all replicas keep.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,17 +14,18 @@ use std::{
 };
 
 use annulus_proto::v1;
-use annulus_ring::{Availability, Handle, Position, Slot};
+use annulus_ring::{Availability, Epoch, Handle, Position, Slot, copies::live_slots};
 use futures::{StreamExt, stream};
 use tokio::{sync::mpsc, time::Instant};
 use tracing::{debug, warn};
 
 use super::catch_up::{AT_ONCE, catch_up, compare_one};
 use crate::{
-    context::{CatchUp, Shared},
+    context::{CatchUp, Shared, tombstone_ages::TombstoneAges},
     guard::NodeView,
     peer::COLLECT_SLOTS,
     store::{Copy, StoreError},
+    types::simulated,
 };
 
 /// The minimum grace period. A shorter one would cause constant digest comparisons.
@@ -36,8 +37,9 @@ const REPLICAS_AT_ONCE: usize = 8;
 
 #[derive(Default)]
 struct Collector {
-    /// Per slot: the newest tombstone's position, and when its grace period began.
-    aging: BTreeMap<Slot, (Position, Instant)>,
+    saved: TombstoneAges,
+    /// Per slot: its last change, if its replicas have exchanged their ages since.
+    exchanged: BTreeMap<Slot, Epoch>,
     /// Slots whose floor some replica may not know yet.
     unannounced: BTreeSet<Slot>,
 }
@@ -56,17 +58,17 @@ pub(crate) async fn collect(shared: Arc<Shared>) {
 }
 
 async fn rounds(shared: &Arc<Shared>) {
-    let (mut collector, mut last) = (Collector::default(), Instant::now());
+    let (mut collector, mut last) = (Collector::default(), None::<Instant>);
     loop {
         tokio::time::sleep(ROUNDS.0).await;
         let Some(grace) = grace(shared) else { continue };
-        if last.elapsed() < (grace / 4).min(ROUNDS.1) {
+        if last.is_some_and(|last| last.elapsed() < (grace / 4).min(ROUNDS.1)) {
             continue;
         }
         if let Err(error) = collector.round(shared, grace).await {
             warn!(%error, "cannot collect tombstones");
         }
-        last = Instant::now();
+        last = Some(Instant::now());
     }
 }
 
@@ -88,48 +90,101 @@ fn is_settled(view: &NodeView, slot: Slot) -> bool {
     sets.step.is_none() && sets.old.iter().all(is_up)
 }
 
-impl Collector {
-    async fn round(&mut self, shared: &Arc<Shared>, grace: Duration) -> Result<(), StoreError> {
-        let view = shared.guard.view();
-        self.aging.retain(|slot, _| view.owns(*slot));
-        self.unannounced.retain(|slot| view.owns(*slot));
-        let mut fresh = shared.guard.owned_slots();
-        fresh.retain(|slot| !self.aging.contains_key(slot));
-        for slots in fresh.chunks(COLLECT_SLOTS).map(<[Slot]>::to_vec) {
-            let found = shared.store.call(move |store| {
-                let mut found = Vec::new();
-                for slot in slots {
-                    match store.newest_tombstone(slot) {
-                        Ok(newest) => found.extend(newest.map(|newest| (slot, newest))),
-                        Err(StoreError::Missing { .. }) => {}
-                        Err(error) => return Err(error),
-                    }
+/// The newest tombstone of each live replica that has any.
+async fn newest_tombstones(
+    shared: &Arc<Shared>,
+    held: &[Slot],
+) -> Result<BTreeMap<Slot, Position>, StoreError> {
+    let mut all = BTreeMap::new();
+    for slots in held.chunks(COLLECT_SLOTS).map(<[Slot]>::to_vec) {
+        let found = shared.store.call(move |store| {
+            let mut found = Vec::new();
+            for slot in slots {
+                match store.newest_tombstone(slot) {
+                    Ok(newest) => found.extend(newest.map(|newest| (slot, newest))),
+                    Err(StoreError::Missing { .. }) => {}
+                    Err(error) => return Err(error),
                 }
-                Ok(found)
-            });
-            for (slot, newest) in found.await? {
-                self.aging.insert(slot, (newest, Instant::now()));
+            }
+            Ok(found)
+        });
+        all.extend(found.await?);
+    }
+    Ok(all)
+}
+
+impl Collector {
+    async fn save(&mut self, shared: &Shared) {
+        let (ages, dir) = (
+            shared.tombstone_ages.lock().clone(),
+            shared.config.dir.clone(),
+        );
+        if ages == self.saved || (ages.is_empty() && self.saved.is_empty()) {
+            return;
+        }
+        match simulated::blocking(move || ages.save(&dir).map(|()| ages)).await {
+            Ok(Ok(ages)) => self.saved = ages,
+            Ok(Err(error)) => warn!(%error, "cannot save the age of tombstones"),
+            Err(_) => {}
+        }
+    }
+
+    /// After a slot has changed, either its owner or a follower may be new to it.
+    async fn exchange_ages(&mut self, shared: &Shared, view: &NodeView, owned: &[Slot]) {
+        self.exchanged
+            .retain(|slot, at| view.owns(*slot) && view.last_change(*slot) == *at);
+        let is_due = |slot: &Slot| !self.exchanged.contains_key(slot);
+        let due: Vec<Slot> = owned.iter().copied().filter(is_due).collect();
+        for slots in due.chunks(COLLECT_SLOTS) {
+            for slot in ask_replicas(shared, view, slots, Ask::Ages).await {
+                self.exchanged.insert(slot, view.last_change(slot));
             }
         }
-        let aged = self
-            .aging
-            .iter()
-            .filter(|(_, (_, since))| since.elapsed() >= grace);
-        let aged: Vec<Slot> = aged.map(|(slot, _)| *slot).collect();
-        for slots in aged.chunks(COLLECT_SLOTS) {
-            self.collect(shared, slots).await?;
+    }
+
+    async fn round(&mut self, shared: &Arc<Shared>, grace: Duration) -> Result<(), StoreError> {
+        let view = shared.guard.view();
+        let (Some(lookup), Some(own)) = (&view.lookup, view.own) else {
+            return Ok(());
+        };
+        self.unannounced.retain(|slot| view.owns(*slot));
+        let newest = newest_tombstones(shared, &live_slots(lookup.snapshot(), own)).await?;
+        shared
+            .tombstone_ages
+            .lock()
+            .note(&view, &newest, shared.floors());
+        let owned: Vec<Slot> = newest
+            .keys()
+            .copied()
+            .filter(|slot| view.owns(*slot))
+            .collect();
+        self.exchange_ages(shared, &view, &owned).await;
+        self.save(shared).await;
+        // A comparison proves nothing about later tombstones, whatever position a replica has told.
+        let floor = |slot: Slot| {
+            let expired = shared.tombstone_ages.lock().expired(slot, grace)?;
+            Some((slot, expired.min(newest[&slot])))
+        };
+        let floors: Vec<(Slot, Position)> = owned.into_iter().filter_map(floor).collect();
+        for floors in floors.chunks(COLLECT_SLOTS) {
+            self.collect(shared, floors.to_vec()).await?;
         }
         for slots in Vec::from_iter(self.unannounced.clone()).chunks(COLLECT_SLOTS) {
-            for slot in ask_replicas(shared, &shared.guard.view(), slots, false).await {
+            for slot in ask_replicas(shared, &shared.guard.view(), slots, Ask::CatchUp).await {
                 self.unannounced.remove(&slot);
             }
         }
         Ok(())
     }
 
-    async fn collect(&mut self, shared: &Arc<Shared>, slots: &[Slot]) -> Result<(), StoreError> {
+    async fn collect(
+        &mut self,
+        shared: &Arc<Shared>,
+        mut floors: Vec<(Slot, Position)>,
+    ) -> Result<(), StoreError> {
         let asked = shared.guard.view();
-        let mut matched = ask_replicas(shared, &asked, slots, true).await;
+        let slots: Vec<Slot> = floors.iter().map(|(slot, _)| *slot).collect();
+        let mut matched = ask_replicas(shared, &asked, &slots, Ask::Match).await;
         let view = shared.guard.view();
         matched.retain(|slot| {
             view.owns(*slot)
@@ -140,10 +195,10 @@ impl Collector {
         if matched.is_empty() || grace(shared).is_none() {
             return Ok(());
         }
-        let floors = matched
-            .iter()
-            .filter_map(|slot| Some((*slot, self.aging.remove(slot)?.0)));
-        let floors = Vec::from_iter(floors);
+        floors.retain(|(slot, _)| matched.contains(slot));
+        for (slot, _) in &floors {
+            shared.tombstone_ages.lock().forget(*slot);
+        }
         let collected = shared
             .store
             .call(move |store| store.collect(Copy::Live, &floors));
@@ -154,13 +209,23 @@ impl Collector {
     }
 }
 
-/// Asks the other replicas to catch up. Returns the slots for which all of them succeeded, skipping
+/// What an owner asks of a slot's other replicas.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ask {
+    /// To exchange the age of tombstones.
+    Ages,
+    CatchUp,
+    /// To catch up, and to compare digests.
+    Match,
+}
+
+/// Asks the other replicas. Returns the slots for which all of them succeeded, skipping
 /// slots that are moving or have a replica down.
 async fn ask_replicas(
     shared: &Shared,
     view: &NodeView,
     slots: &[Slot],
-    verify: bool,
+    what: Ask,
 ) -> BTreeSet<Slot> {
     let is_ready = |slot: &Slot| is_settled(view, *slot) && shared.guard.is_trusted(*slot);
     let settled = slots.iter().copied().filter(is_ready);
@@ -172,11 +237,19 @@ async fn ask_replicas(
         }
     }
     let ask = |(replica, slots): (Handle, Vec<Slot>)| async move {
-        let request = v1::CollectRequest {
+        let mut request = v1::CollectRequest {
             stamp: Some(shared.stamp(view, slots[0])),
-            slots: slots.iter().map(|slot| slot.0).collect(),
-            verify,
+            verify: what == Ask::Match,
+            ..v1::CollectRequest::default()
         };
+        if what == Ask::Ages {
+            let ages = shared.tombstone_ages.lock();
+            request
+                .ages
+                .extend(slots.iter().filter_map(|slot| ages.message(*slot)));
+        } else {
+            request.slots.extend(slots.iter().map(|slot| slot.0));
+        }
         let response = async {
             let peer = view.peer(replica, None)?;
             let mut client = shared.peer(&peer.node_id, &peer.endpoint).ok()?;
@@ -185,10 +258,21 @@ async fn ask_replicas(
                 .inspect_err(|status| debug!(%status, "a replica did not catch up"))
                 .ok()
         };
-        let done = response
-            .await
-            .map(|reply| reply.into_inner().slots)
-            .unwrap_or_default();
+        let Some(v1::CollectResponse {
+            slots: done,
+            mut ages,
+        }) = response.await.map(tonic::Response::into_inner)
+        else {
+            return slots;
+        };
+        if what == Ask::Ages {
+            ages.retain(|age| slots.contains(&Slot(age.slot)));
+            shared
+                .tombstone_ages
+                .lock()
+                .adopt(view, &ages, shared.floors());
+            return Vec::new();
+        }
         Vec::from_iter(slots.into_iter().filter(|slot| !done.contains(&slot.0)))
     };
     let mut failed = stream::iter(by_replica)

@@ -11853,7 +11853,7 @@ pub mod staged_slot {
         }
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CollectRequest {
     /// The caller's identity and epoch. The ownership term (`reign`) is unused.
     #[prost(message, optional, tag = "1")]
@@ -11864,12 +11864,28 @@ pub struct CollectRequest {
     /// Also compare each slot's digest with the owner's.
     #[prost(bool, tag = "3")]
     pub verify: bool,
+    /// At most 256, all of slots that the sender owns. The receiver keeps the older of these and its own.
+    #[prost(message, repeated, tag = "4")]
+    pub ages: ::prost::alloc::vec::Vec<TombstoneAge>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CollectResponse {
     /// The slots that caught up, and matched if that was asked.
     #[prost(uint32, repeated, tag = "1")]
     pub slots: ::prost::alloc::vec::Vec<u32>,
+    /// What the receiver then knows of the slots in the request's `ages`.
+    #[prost(message, repeated, tag = "2")]
+    pub ages: ::prost::alloc::vec::Vec<TombstoneAge>,
+}
+/// A slot's tombstones up to `position` are at least `age_ms` old.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TombstoneAge {
+    #[prost(uint32, tag = "1")]
+    pub slot: u32,
+    #[prost(message, optional, tag = "2")]
+    pub position: ::core::option::Option<Position>,
+    #[prost(uint64, tag = "3")]
+    pub age_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadBatchRequest {
