@@ -1,6 +1,7 @@
 //! Health checks, task supervision and listeners shared by the server, the relay and the data nodes.
 
 mod accept;
+pub mod budget;
 pub mod capacity;
 pub mod descriptors;
 mod exposition;

@@ -22,6 +22,9 @@ pub struct Config {
     /// How many closures of `write` may run at once, and how many of `read`. The others wait, or are refused as
     /// [`Error::Overloaded`](crate::Error::Overloaded). Default 32.
     pub max_running_closures: NonZeroUsize,
+    /// The memory for open calls and for responses that their callers have yet to read. Further calls are refused as
+    /// [`Error::Overloaded`](crate::Error::Overloaded). Default 64 MiB.
+    pub max_call_bytes: usize,
     /// How long [`Shard::open`](crate::Shard::open) waits for a server to confirm the map, by which a node that has
     /// slots recognizes storage that was restored from before a move. Default 3 s.
     pub map_wait: Duration,
@@ -45,6 +48,7 @@ impl Config {
             move_bytes_per_second: NonZeroU64::new(64 << 20),
             max_tracked_bytes: 32 << 20,
             max_running_closures: NonZeroUsize::new(32).unwrap_or(NonZeroUsize::MIN),
+            max_call_bytes: 64 << 20,
             map_wait: Duration::from_secs(3),
             serve_by_records: false,
             trust_named_keys: false,

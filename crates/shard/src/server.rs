@@ -18,7 +18,7 @@ use tonic::{body::Body, codegen::Body as HttpBody, server::NamedService, service
 use tower::Service;
 
 use crate::{
-    BoxError, StartError,
+    BoxError, Error, StartError,
     node::{self, Node},
     wire::shard_server::ShardServer,
 };
@@ -60,11 +60,13 @@ impl Server {
         S::Future: Send + 'static,
     {
         let node = Arc::clone(&self.node);
-        self.routes.add_service(self.layer.wrap(AtMostOnce {
+        let service = AtMostOnce {
             service,
             calls: Arc::clone(&node.calls),
             slot_of: Arc::new(move |key| node.records().slot_of(key)),
-        }));
+        };
+        let service = self.node.budget.wrap(service, || Error::Overloaded.into());
+        self.routes.add_service(self.layer.wrap(service));
         self.services.push(S::NAME);
         self
     }

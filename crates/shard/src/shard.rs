@@ -185,7 +185,7 @@ impl<S: Storage> Shard<S> {
             if caller.is_closed() {
                 return Err("the caller has left".into());
             }
-            work(&storage, access.slot)
+            access.room.measure(|| work(&storage, access.slot))
         });
         result
             .await

@@ -24,7 +24,7 @@ pub(crate) struct Access {
     /// Empty for a read.
     written: Vec<Bytes>,
     _keys: Option<Locked<Bytes>>,
-    _room: Room,
+    pub(crate) room: Room,
 }
 
 impl Live {
@@ -68,6 +68,10 @@ impl Node {
     pub(crate) async fn admit_read(self: &Arc<Self>, slot: Slot) -> Result<Access, Error> {
         let turn = self.reads.enter(async {}, Call::wait_limit()).await;
         let ((), room) = turn.ok_or_else(|| self.overloaded())?;
+        // Calls that arrived together would otherwise all produce their responses, read or not.
+        if Call::wait_limit().is_some() && !self.budget.has_room() {
+            return Err(Error::Overloaded);
+        }
         self.admit(slot, Vec::new(), None, room)
     }
 
@@ -113,7 +117,7 @@ impl Node {
             slot,
             written,
             _keys: keys,
-            _room: room,
+            room,
         })
     }
 

@@ -24,7 +24,7 @@ use annulus_client::{
     Channels, Client, Dial,
     grpc::{Ownership, SlotRecord},
 };
-use annulus_daemon::capacity::Capacity;
+use annulus_daemon::{budget::Budget, capacity::Capacity};
 use annulus_mover::TaskError;
 use annulus_ring::Slot;
 use bytes::Bytes;
@@ -67,6 +67,7 @@ pub(crate) struct Node {
     /// Separate, so that slow writes do not hold up reads.
     reads: Capacity,
     writes: Capacity,
+    pub(crate) budget: Budget,
     live: Mutex<Live>,
     /// Held from reading the records until their successor is published.
     saving: Arc<tokio::sync::Mutex<()>>,
@@ -108,8 +109,10 @@ impl Node {
             fenced_rows: FencedRows::default(),
             activity: HashMap::new(),
         };
+        let overloaded = metrics.overloaded.clone();
         Self {
             storage,
+            budget: Budget::new(config.max_call_bytes, move || _ = overloaded.inc()),
             peers: Channels::new(client.node_dial(Dial::default())),
             throttle: Throttle::new(config.move_bytes_per_second),
             reads: Capacity::new(config.max_running_closures),
