@@ -1,7 +1,10 @@
 //! The reasons for which a node rejects a request, and their protobuf conversions.
 
+use std::collections::HashMap;
+
 use annulus_agent::{grpc::MISDIRECTED, guard::Refusal, store::StoreError};
 use annulus_client::explain;
+use annulus_daemon::budget::EXHAUSTED;
 use annulus_proto::{grpc, v1};
 use annulus_ring::{Epoch, NodeId};
 use tonic::{Code, Status};
@@ -126,6 +129,16 @@ impl Cause {
     pub(crate) fn at(self, epoch: Epoch) -> Refused {
         Refused { epoch, cause: self }
     }
+}
+
+/// The refusal of a call for which the node has no memory. Clients of every release know that it had no effect.
+pub(crate) fn exhausted() -> Status {
+    grpc::error(
+        Code::ResourceExhausted,
+        "Overloaded",
+        EXHAUSTED,
+        HashMap::new(),
+    )
 }
 
 /// The reason, if the server rejected a call before running it: access was denied, a rate or size limit

@@ -14,7 +14,7 @@ use crate::{
     server::{
         full_peers::Kind,
         node::Node,
-        write::{Item, Unless},
+        write::{Item, Unless, cost_of, detach},
     },
 };
 
@@ -47,6 +47,8 @@ impl Node {
         items: Vec<(Item, Position)>,
         deadline: Instant,
     ) -> Result<Vec<Result<Position, Refused>>, Refused> {
+        let cost = cost_of(items.iter().map(|(item, _)| item));
+        let room = self.reserve(place.slot, cost, Some(deadline)).await?;
         let admission = Arc::new(self.guard.admit(place, stamp, Intent::Write).await?);
         let (slot, epoch) = (admission.slot, admission.epoch);
         let lane = self.open_lane(&admission).await?;
@@ -73,13 +75,14 @@ impl Node {
                 results.push(Some(Err(Cause::invalid(CHANGED, message).at(epoch))));
             } else {
                 results.push(None);
-                unchanged.push(item);
+                unchanged.push(detach(item));
             }
         }
         if !unchanged.is_empty() {
             let kind = Kind::of(unchanged.iter().map(|(_, value)| value));
             let unless = Unless::Written(&watch);
-            let writes = self.start_writes_unless(admission, unchanged, kind, deadline, (), unless);
+            let writes =
+                self.start_writes_unless(admission, unchanged, kind, deadline, (room, ()), unless);
             let open = results.iter_mut().filter(|result| result.is_none());
             for (result, write) in open.zip(writes.await?) {
                 let acknowledged = self.acknowledged(&write, deadline).await;

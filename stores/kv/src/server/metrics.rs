@@ -6,7 +6,7 @@ use prometheus_client::{
     registry::{Registry, Unit},
 };
 
-use crate::store::Store;
+use crate::{server::overload::Overload, store::Store};
 
 /// The labels of the request counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -26,6 +26,8 @@ pub struct Metrics {
     pub pending: Gauge,
     /// Writes queued for replication to other nodes.
     pub backlog: Gauge,
+    /// The memory of open calls and unread responses.
+    pub(crate) call_bytes: Gauge,
     /// Writes sent to other replicas, including retries.
     pub replicated: Counter,
     /// Replicated writes that the receiver rejected.
@@ -39,7 +41,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn register(&self, store: &Store, registry: &mut Registry) {
+    pub(crate) fn register(&self, store: &Store, overload: &Overload, registry: &mut Registry) {
         let of = registry.sub_registry_with_prefix("annulus_kv");
         of.register(
             "requests",
@@ -80,6 +82,16 @@ impl Metrics {
             "overloaded_transactions",
             "Transactions refused because they would wait too long",
             self.overloaded.clone(),
+        );
+        of.register(
+            "overload_refusals",
+            "Calls refused in an overload, by bottleneck",
+            overload.refusals.clone(),
+        );
+        of.register(
+            "call_memory_bytes",
+            "Memory of open calls and unread responses",
+            self.call_bytes.clone(),
         );
         of.register(
             "commits",

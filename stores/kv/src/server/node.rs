@@ -13,7 +13,7 @@ use std::{
 
 use annulus_agent::{Shadow, guard::EpochGuard};
 use annulus_client::{Channels, Dial};
-use annulus_daemon::Health;
+use annulus_daemon::{Health, budget::Budget};
 use annulus_ring::{Endpoint, Epoch, NodeId, Slot};
 use futures::FutureExt;
 use parking_lot::RwLock;
@@ -22,7 +22,13 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     metrics::Metrics,
-    server::{backpressure, full_peers::FullPeers, lane::Lanes, peers::PeerQueues},
+    server::{
+        backpressure::{self, Backpressure, Shares},
+        full_peers::FullPeers,
+        lane::Lanes,
+        overload::Bottleneck,
+        peers::PeerQueues,
+    },
     store::Store,
     tags::{Notices, Transactions},
 };
@@ -34,6 +40,8 @@ pub(crate) struct Settings {
     pub dial: Dial,
     /// The address that this node advertised to the control plane.
     pub endpoint: Option<Endpoint>,
+    /// See [`crate::store::StoreOptions::memory_bytes`].
+    pub memory_bytes: Option<u64>,
     /// For tests: a delay before this node handles replicated writes.
     pub replicate_delay: Duration,
     /// For tests: overrides how long a request waits for a handover to finish.
@@ -80,6 +88,9 @@ pub(crate) struct Node {
     pub pending: AtomicUsize,
     /// Limits the number of batched writes in progress; see [`backpressure`].
     pub batch_window: Semaphore,
+    pub backpressure: Backpressure,
+    /// The memory of clients' calls.
+    pub budget: Budget,
     pub health: Health,
     pub notices: Arc<Notices>,
     peers: RwLock<HashMap<NodeId, Arc<PeerQueues>>>,
@@ -94,7 +105,11 @@ impl Node {
         let stop = CancellationToken::new();
         let notices = Arc::new(Notices::new(guard.clone()));
         store.show_notices(&notices);
+        let (shares, noted) = (Shares::of(settings.memory_bytes), notices.clone());
+        let on_refusal = move || noted.overload.note_refusal(Bottleneck::Memory);
         let node = Arc::new(Self {
+            backpressure: Backpressure::new(shares),
+            budget: Budget::new(shares.calls, on_refusal),
             notices,
             guard,
             store,
@@ -153,8 +168,16 @@ impl Node {
         queues
     }
 
+    /// Whether the peers' queues exceed their memory, and one of `bytes` has more than its part of that.
+    pub fn exceeds_backlog(&self, bytes: usize) -> bool {
+        let (peers, limit) = (self.peers.read(), self.backpressure.shares.backlog);
+        let total = || peers.values().map(|queues| queues.bytes()).sum::<usize>();
+        bytes * peers.len() > limit && total() > limit
+    }
+
     /// Drops the queues, tasks and connections for nodes that are no longer members.
     pub fn forget_former_peers(&self) {
+        self.backpressure.forget_idle();
         let mut peers = self.peers.write();
         // Read the view under the lock, so that it is no older than the one that any queue was created for.
         let view = self.guard.view();
@@ -195,6 +218,7 @@ impl Node {
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.metrics.backlog.set(gauge(backlog));
         self.metrics.pending.set(gauge(pending));
+        self.metrics.call_bytes.set(gauge(self.budget.used()));
     }
 
     /// Tells tasks and waiting requests to end.

@@ -7,11 +7,9 @@
 //! ```
 //!
 //! A write stays queued until the peer has stored it or leaves the write set, even after it was
-//! acknowledged. If a peer is down for long, acknowledged writes are dropped from its queue, except the
-//! last one of each slot. That write shows the peer its gap, which it then repairs.
+//! acknowledged, unless the [queue](super::peer_queue) grows too long.
 
 use std::{
-    collections::{HashSet, VecDeque},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -33,23 +31,16 @@ use tonic::{Request, Response, metadata::MetadataValue};
 use crate::{
     pb::{self, replica_client::ReplicaClient},
     refused::{Cause, Refused},
-    server::{full_peers::Kind, node::Node, replica::POSITION_TAKEN, write::Write},
+    server::{
+        full_peers::Kind, node::Node, peer_queue::Queue, replica::POSITION_TAKEN, write::Write,
+    },
     wire::{FULL_HEADER, NEEDED_HEADER, TAKES_DELETES},
 };
 
-/// The limits on writes and payload bytes in one message. A message holds as many writes as a local
-/// commit, so that replication keeps up with the owner.
-const MESSAGE_ITEMS: usize = 4_096;
-const MESSAGE_BYTES: usize = 2 << 20;
-/// Limits of one peer's queue. Beyond them, acknowledged writes are dropped and left to repair.
-const QUEUE_ITEMS: usize = 32_768;
-const QUEUE_BYTES: usize = 64 << 20;
 /// The limit on ownership confirmations in one message.
 const MESSAGE_CONFIRMATIONS: usize = 4_096;
 /// The timeout of one call to a peer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The delay before a rejected write is sent again with the current epoch.
-const REJECTED_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How often a peer whose disk is full is asked whether it has space again.
 const FULL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The initial and maximum backoff after a failed call.
@@ -71,103 +62,6 @@ struct ConfirmRequest {
     reign: Epoch,
     epoch: Epoch,
     answer: oneshot::Sender<Result<(), Refused>>,
-}
-
-#[derive(Default)]
-struct Queue {
-    ready: VecDeque<Arc<Write>>,
-    /// Rejected writes and their retry times, earliest first.
-    later: VecDeque<(Instant, Arc<Write>)>,
-    /// The payload bytes in `ready` and `later`.
-    bytes: usize,
-    /// The number of pushes before acknowledged writes may be dropped from the queue again. Dropping
-    /// them can leave it over its limits, and repeating that at every push would take quadratic time.
-    shorten_after: usize,
-    /// Wakes the sender of a full peer.
-    has_new_deletes: bool,
-}
-
-impl Queue {
-    fn push(&mut self, write: Arc<Write>) {
-        self.bytes += write.record.payload_bytes();
-        self.has_new_deletes |= write.kind == Kind::Delete;
-        self.ready.push_back(write);
-        self.shorten_after = self.shorten_after.saturating_sub(1);
-        let full = self.ready.len() + self.later.len() > QUEUE_ITEMS || self.bytes > QUEUE_BYTES;
-        if full && self.shorten_after == 0 {
-            self.shorten();
-            self.shorten_after = self.ready.len() / 64;
-        }
-    }
-
-    /// Drops acknowledged writes, except the last of each slot; repair will fetch them. Unacknowledged
-    /// writes stay, because `MAX_PENDING` already limits them.
-    fn shorten(&mut self) {
-        let later = std::mem::take(&mut self.later)
-            .into_iter()
-            .map(|(_, write)| write);
-        let all: Vec<_> = later.chain(self.ready.drain(..)).collect();
-        let mut last_of: HashSet<Slot> = HashSet::new();
-        let kept = all
-            .into_iter()
-            .rev()
-            .filter(|write| last_of.insert(write.lane.slot) || !write.is_settled());
-        self.ready = kept.collect::<Vec<_>>().into_iter().rev().collect();
-        self.bytes = self
-            .ready
-            .iter()
-            .map(|write| write.record.payload_bytes())
-            .sum();
-    }
-
-    /// Removes the writes for one message, starting with the retries that are due.
-    fn take(&mut self) -> Vec<Arc<Write>> {
-        let now = Instant::now();
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while batch.len() < MESSAGE_ITEMS && bytes < MESSAGE_BYTES {
-            let is_ready = self.later.front().is_some_and(|(at, _)| *at <= now);
-            let retry = is_ready.then(|| self.later.pop_front()).flatten();
-            let next = retry.map(|(_, write)| write);
-            let Some(write) = next.or_else(|| self.ready.pop_front()) else {
-                break;
-            };
-            bytes += write.record.payload_bytes();
-            batch.push(write);
-        }
-        self.bytes = self.bytes.saturating_sub(bytes);
-        batch
-    }
-
-    /// Removes the writes for one message among those that are `wanted`, and leaves the others queued.
-    fn take_only(&mut self, wanted: impl Fn(&Write) -> bool) -> Vec<Arc<Write>> {
-        let later = self.later.drain(..).map(|(_, write)| write);
-        let all: Vec<_> = later.chain(self.ready.drain(..)).collect();
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        for write in all {
-            if batch.len() < MESSAGE_ITEMS && bytes < MESSAGE_BYTES && wanted(&write) {
-                bytes += write.record.payload_bytes();
-                batch.push(write);
-            } else {
-                self.ready.push_back(write);
-            }
-        }
-        self.bytes = self.bytes.saturating_sub(bytes);
-        batch
-    }
-
-    /// Returns a batch to the front of the queue.
-    fn put_back(&mut self, batch: Vec<Arc<Write>>) {
-        for write in batch.into_iter().rev() {
-            self.bytes += write.record.payload_bytes();
-            self.ready.push_front(write);
-        }
-    }
-
-    fn retry_later(&mut self, write: Arc<Write>) {
-        self.bytes += write.record.payload_bytes();
-        self.later
-            .push_back((Instant::now() + REJECTED_RETRY_DELAY, write));
-    }
 }
 
 impl PeerQueues {
@@ -199,8 +93,12 @@ impl PeerQueues {
 
     /// The number of queued writes.
     pub fn backlog(&self) -> usize {
-        let queue = self.writes();
-        queue.ready.len() + queue.later.len()
+        self.writes().count()
+    }
+
+    /// Their cost.
+    pub fn bytes(&self) -> usize {
+        self.writes().bytes()
     }
 }
 
@@ -227,7 +125,12 @@ impl Node {
                 }
             }
         }
-        woken.iter().for_each(|queues| queues.queued.notify_one());
+        for queues in woken {
+            if self.exceeds_backlog(queues.bytes()) {
+                queues.writes().shorten();
+            }
+            queues.queued.notify_one();
+        }
     }
 
     /// Asks a peer to confirm this node's ownership term. The request goes out with the next batch.
@@ -261,7 +164,10 @@ impl Node {
                 false => queues.writes().take(),
             };
             if batch.is_empty() && !full {
-                let next_retry = queues.writes().later.front().map(|(at, _)| *at);
+                if self.requeue_evicted(&queues).await {
+                    continue;
+                }
+                let next_retry = queues.writes().next_retry();
                 match next_retry {
                     Some(at) => {
                         // Wake for the next retry, or when a new write is queued.
@@ -272,7 +178,9 @@ impl Node {
                 }
                 continue;
             }
+            let (bytes, began) = (batch.iter().map(|write| write.cost()).sum(), Instant::now());
             let sent = self.send_batch(&queues, batch, full).await;
+            queues.writes().note_message(bytes, began.elapsed());
             if let Some(replicated) = &self.settings.replicated {
                 replicated(&queues.node, sent.is_ok());
             }
@@ -296,6 +204,21 @@ impl Node {
                 }
             }
         }
+    }
+
+    /// Reads one of the writes that a long queue has dropped, and queues it again. Returns false if none is left.
+    async fn requeue_evicted(&self, queues: &PeerQueues) -> bool {
+        let Some((slot, evicted)) = queues.writes().evicted.pop_first() else {
+            return false;
+        };
+        // A newer write of the key was queued itself. If the read fails, the slot's next write or term shows the gap.
+        if let Ok(Some(record)) = self.store.find_live(slot, &evicted.key).await
+            && record.version == evicted.version
+        {
+            let write = Write::ended(self.lanes.of(slot), evicted.term, record, evicted.kind);
+            queues.writes().push(write);
+        }
+        true
     }
 
     /// Waits for the next poll of a full peer, or for a delete that it takes. Returns such deletes, and the

@@ -1,6 +1,6 @@
 //! The `Replica` service, which receives an owner's replicated writes and ownership confirmations.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use annulus_agent::{
     guard::{Refusal, ReplicaAdmission, ReplicaStamp},
@@ -9,19 +9,25 @@ use annulus_agent::{
 use annulus_ring::{Epoch, Generation, Position, SessionId, Slot};
 use annulus_security::Caller;
 use futures::future::join_all;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, metadata::MetadataValue};
 
 use crate::{
     limits,
     pb::{self, replica_server::Replica},
     refused::{Cause, Refused, WRONG_CLUSTER, WRONG_NODE, WRONG_RING},
-    server::node::Node,
+    server::{
+        backpressure::cost, node::Node, overload::Bottleneck, service::DEFAULT_TIMEOUT,
+        window::Permit,
+    },
     store::{Acknowledged, PositionTaken},
     wire::{FULL_HEADER, NEEDED_HEADER, TAKES_DELETES},
 };
 
 /// The error name for a record whose position is already taken by a different record.
 pub(crate) const POSITION_TAKEN: &str = "PositionTaken";
+/// Delays the refusal of a message that found no room, because its sender repeats it at once.
+const OVERLOAD_DELAY: Duration = Duration::from_millis(100);
 
 /// Replicated writes that share these fields pass the epoch check and are stored as one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,7 +59,7 @@ impl Node {
         generation: Generation,
         group_key: GroupKey,
         sender: &Sender<'_>,
-        records: Vec<Record>,
+        (records, room): (Vec<Record>, Arc<Permit>),
         acknowledged: Option<Position>,
         needed: bool,
     ) -> Result<(), Refused> {
@@ -86,13 +92,14 @@ impl Node {
             Err(error) if !needed => return Err(refuse(error.into())),
             claim => claim,
         };
+        room.mark_used();
         self.store
             .merge_durably(
                 (slot, admission.copy),
                 reign,
                 records,
                 acknowledged,
-                admission.clone(),
+                (admission.clone(), room),
             )
             .await
             .map_err(|error| refuse(cause_of(error)))?;
@@ -271,6 +278,26 @@ impl Replica for ReplicaService {
             (0..count).for_each(|index| set(index, refused.clone()));
             return Ok(Response::new(pb::ReplicateResponse { results }));
         }
+        let costs = request
+            .items
+            .iter()
+            .map(|item| cost(&item.key, item.value.as_ref()));
+        let (window, cost) = (&node.backpressure.replicated, costs.sum());
+        let room = match count {
+            0 => Some(window.force(0)),
+            _ => {
+                window
+                    .enter(cost, Some(Instant::now() + DEFAULT_TIMEOUT))
+                    .await
+            }
+        };
+        let Some(room) = room.map(Arc::new) else {
+            drop(request);
+            let refused = node.overloaded(Bottleneck::Disk);
+            (0..count).for_each(|index| set(index, refused.clone()));
+            tokio::time::sleep(OVERLOAD_DELAY).await;
+            return Ok(Response::new(pb::ReplicateResponse { results }));
+        };
         let mut groups: BTreeMap<GroupKey, GroupRecords> = BTreeMap::new();
         for (index, item) in request.items.into_iter().enumerate() {
             match read(item) {
@@ -290,8 +317,9 @@ impl Replica for ReplicaService {
         };
         node.store_positions(generation, sender, request.acknowledged)
             .await;
+        let room = &room;
         let outcomes = join_all(groups.into_iter().map(|(key, group)| async move {
-            let (records, acknowledged) = (group.records, group.acknowledged);
+            let (records, acknowledged) = ((group.records, room.clone()), group.acknowledged);
             let stored = node.store_group(generation, key, sender, records, acknowledged, needed);
             (group.indexes, stored.await)
         }));

@@ -20,7 +20,7 @@ use crate::{
     config::KvConfig,
     limits::MAX_MESSAGE_BYTES,
     pb::{self, export_server::ExportServer, kv_server::KvServer, replica_server::ReplicaServer},
-    refused::Cause,
+    refused::{Cause, exhausted},
     server::{
         export::ExportService,
         node::{Node, Settings},
@@ -167,7 +167,8 @@ impl Server {
         let agent = agent_config(&config, endpoint.clone());
         agent.check_listener(address).map_err(AgentError::from)?;
         let gate = agent.gate(limits)?;
-        let store = open_store(&config, options).await?;
+        let memory_bytes = options.memory_bytes;
+        let store = (open_store(&config, options).await?, memory_bytes);
         let mut started = Self::assemble(&config, gate, endpoint, store, address)?;
         let mut served = services(routes(&started.node));
         if let Some(setup) = setup {
@@ -191,7 +192,12 @@ impl Server {
             .endpoints(&config.control)
             .dial(config.dial.clone())
             .name(format!("node {}", config.node_id));
-        let mut services = crate::Services::new(&self.node, client.connect_lazy()?, own);
+        let mut services = crate::Services::new(
+            &self.node,
+            client.connect_lazy()?,
+            own,
+            config.dir.join(AGENT_DIR),
+        );
         setup(&mut services);
         let measured = self.node.clone();
         self.server.add_metrics(
@@ -237,7 +243,7 @@ impl Server {
         if config.dial.credentials().is_some() {
             return Err(StartError::TlsWithoutListener);
         }
-        let started = Self::assemble(config, Gate::default(), endpoint, store, address)?;
+        let started = Self::assemble(config, Gate::default(), endpoint, (store, None), address)?;
         let Self { node, server, .. } = &started;
         server.serve_incoming(incoming, services(routes(node)), || ready(Ok(())));
         Ok(started)
@@ -247,7 +253,7 @@ impl Server {
         config: &KvConfig,
         gate: Gate,
         endpoint: Endpoint,
-        store: Store,
+        (store, memory_bytes): (Store, Option<u64>),
         address: SocketAddr,
     ) -> Result<Self, StartError> {
         if !config.replicate_delay().is_zero() {
@@ -260,6 +266,7 @@ impl Server {
         let settings = Settings {
             dial: config.dial.for_nodes(&config.ring),
             endpoint: Some(endpoint),
+            memory_bytes,
             replicate_delay: config.replicate_delay(),
             handover_wait: None,
             shadow: config.shadow_reads.map(|_| agent.shadow()),
@@ -272,7 +279,10 @@ impl Server {
         let node = Node::start(agent.guard(), store, settings);
         let (measured, health) = (node.clone(), node.health.clone());
         server.add_metrics(
-            |registry| node.metrics.register(&node.store, registry),
+            |registry| {
+                node.metrics
+                    .register(&node.store, &node.notices.overload, registry)
+            },
             move || measured.measure(),
         );
         server.fail_on(async move { health.failed().await });
@@ -398,19 +408,19 @@ fn agent_config(config: &KvConfig, endpoint: Endpoint) -> AgentConfig {
 
 /// The gRPC services for clients and replication.
 pub(crate) fn routes(node: &Arc<Node>) -> RoutesBuilder {
+    let kv = KvServer::new(KvService(node.clone()))
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let export = ExportServer::new(ExportService(node.clone()))
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let (guard, budget) = (&node.guard, &node.budget);
     let mut routes = RoutesBuilder::default();
     routes
+        .add_service(Addressed::new(budget.wrap(kv, exhausted), guard.clone()))
         .add_service(Addressed::new(
-            KvServer::new(KvService(node.clone()))
-                .max_decoding_message_size(MAX_MESSAGE_BYTES)
-                .max_encoding_message_size(MAX_MESSAGE_BYTES),
-            node.guard.clone(),
-        ))
-        .add_service(Addressed::new(
-            ExportServer::new(ExportService(node.clone()))
-                .max_decoding_message_size(MAX_MESSAGE_BYTES)
-                .max_encoding_message_size(MAX_MESSAGE_BYTES),
-            node.guard.clone(),
+            budget.wrap(export, exhausted),
+            guard.clone(),
         ))
         .add_service(
             ReplicaServer::new(ReplicaService(node.clone()))

@@ -2,8 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use annulus_agent::guard::{NodeView, Place};
+use annulus_agent::{
+    guard::{NodeView, Place},
+    store::Record,
+};
 use annulus_client::{Addressee, explain, security::KeptChannel};
+use annulus_daemon::budget::{EXHAUSTED, SMALL_BYTES, current_connection};
 use annulus_ring::{NodeId, Position, Slot};
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -237,14 +241,20 @@ impl KvService {
         limits::check_key(key).map_err(|error| Cause::from(error).at(epoch))?;
         let place = self.place(key)?;
         let stamp = wire::stamp(&meta.stamp);
-        match mode {
+        let answer = match mode {
             pb::ReadMode::Exact => self.0.read_exact(place, stamp, key, meta.deadline).await,
             pb::ReadMode::Any => self.0.read_any(place, stamp, key).await,
             pb::ReadMode::Unspecified => {
                 let message = "the request has no read mode; set it to exact or any";
                 Err(Cause::invalid("NoMode", message).at(epoch))
             }
+        }?;
+        // Calls that arrived together would otherwise all produce their responses, read or not.
+        let bytes = answer.record.as_ref().map_or(0, Record::payload_bytes);
+        if bytes > SMALL_BYTES && !self.0.budget.charge(current_connection()).try_add(bytes) {
+            return Err(Cause::Unavailable(EXHAUSTED.to_owned()).at(epoch));
         }
+        Ok(answer)
     }
 
     async fn forward_read(

@@ -25,14 +25,13 @@ use tokio::{sync::Notify, time::Instant};
 use crate::{
     refused::{Cause, Refused},
     server::{
+        backpressure::{self, Reservation},
         full_peers::{FullPeers, Kind},
         lane::{Lane, NotAssigned, Watch},
         node::Node,
+        window::Permit,
     },
 };
-
-/// The limit on unacknowledged writes per node. It bounds the memory of a node that has lost its quorum.
-const MAX_PENDING: usize = 16_384;
 
 /// The owner's state for one write.
 pub(crate) struct Write {
@@ -53,6 +52,8 @@ struct State {
     admission: Option<Arc<Admission>>,
     /// The replicas that have stored the write durably.
     holders: Vec<Handle>,
+    /// Held as long as the admission.
+    room: Option<Arc<[Permit; 2]>>,
 }
 
 #[derive(Clone, Debug)]
@@ -70,10 +71,26 @@ impl Write {
         admission: Arc<Admission>,
     ) -> Arc<Self> {
         let term = admission.reign;
+        Self::with((lane, term), record, kind, Phase::Pending, Some(admission))
+    }
+
+    /// A write that has ended, and that a follower still lacks.
+    pub fn ended(lane: Arc<Lane>, term: Epoch, record: Record, kind: Kind) -> Arc<Self> {
+        Self::with((lane, term), record, kind, Phase::Acknowledged, None)
+    }
+
+    fn with(
+        (lane, term): (Arc<Lane>, Epoch),
+        record: Record,
+        kind: Kind,
+        phase: Phase,
+        admission: Option<Arc<Admission>>,
+    ) -> Arc<Self> {
         let state = State {
-            phase: Phase::Pending,
-            admission: Some(admission),
+            phase,
+            admission,
             holders: Vec::new(),
+            room: None,
         };
         Arc::new(Self {
             lane,
@@ -87,6 +104,11 @@ impl Write {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
+    }
+
+    /// What the write counts in a queue.
+    pub fn cost(&self) -> usize {
+        backpressure::cost(&self.record.key, self.record.value.as_ref())
     }
 
     /// Whether this replica has stored the write durably.
@@ -145,6 +167,18 @@ impl Write {
 /// A key and its new value; `None` deletes.
 pub(crate) type Item = (Bytes, Option<Bytes>);
 
+/// What `items` count in a window.
+pub(crate) fn cost_of<'a>(items: impl IntoIterator<Item = &'a Item>) -> usize {
+    let cost = |(key, value): &Item| backpressure::cost(key, value.as_ref());
+    items.into_iter().map(cost).sum()
+}
+
+/// Copies an item of a request. A queued write would otherwise keep the request's whole buffer in memory.
+pub(crate) fn detach((key, value): Item) -> Item {
+    let value = value.as_deref().map(Bytes::copy_from_slice);
+    (Bytes::copy_from_slice(&key), value)
+}
+
 /// What keeps a write from starting.
 #[derive(Clone, Copy)]
 pub(crate) enum Unless<'a> {
@@ -165,10 +199,15 @@ impl Node {
         items: Vec<Item>,
         deadline: Instant,
     ) -> Result<Vec<Result<Position, Refused>>, Refused> {
+        self.check_room(place.slot, deadline).await?;
+        let room = self
+            .reserve(place.slot, cost_of(&items), Some(deadline))
+            .await?;
         let admission = self.guard.admit(place, stamp, Intent::Write).await?;
+        let items: Vec<Item> = items.into_iter().map(detach).collect();
         let kind = Kind::of(items.iter().map(|(_, value)| value));
         let writes = self
-            .start_writes(admission, items, kind, deadline, ())
+            .start_writes(admission, items, kind, deadline, (room, ()))
             .await?;
         let mut results = Vec::with_capacity(writes.len());
         for write in &writes {
@@ -178,7 +217,7 @@ impl Node {
         Ok(results)
     }
 
-    /// Assigns positions, and queues the local commit. `until_stored` is dropped when that has ended. Nothing is written
+    /// Assigns positions, and queues the local commit. The second part of `held` is dropped when that has ended. Nothing is written
     /// if this fails, or is canceled.
     pub(crate) async fn start_writes(
         self: &Arc<Self>,
@@ -186,18 +225,11 @@ impl Node {
         items: Vec<Item>,
         kind: Kind,
         deadline: Instant,
-        until_stored: impl Send + 'static,
+        held: (Reservation, impl Send + 'static),
     ) -> Result<Vec<Arc<Write>>, Refused> {
         let admission = Arc::new(admission);
-        self.start_writes_unless(
-            admission,
-            items,
-            kind,
-            deadline,
-            until_stored,
-            Unless::Never,
-        )
-        .await
+        self.start_writes_unless(admission, items, kind, deadline, held, Unless::Never)
+            .await
     }
 
     /// As [`Self::start_writes`], with a condition.
@@ -207,17 +239,10 @@ impl Node {
         items: Vec<Item>,
         kind: Kind,
         deadline: Instant,
-        until_stored: impl Send + 'static,
+        (room, until_stored): (Reservation, impl Send + 'static),
         unless: Unless<'_>,
     ) -> Result<Vec<Arc<Write>>, Refused> {
         let refuse = |cause: Cause| cause.at(self.epoch());
-        let pending = self.pending.load(Ordering::Relaxed);
-        if pending + items.len() > MAX_PENDING {
-            let text = format!(
-                "{pending} writes are already awaiting acknowledgement on this node; retry shortly"
-            );
-            return Err(refuse(Cause::Unavailable(text)));
-        }
         let lane = self.open_lane(&admission).await?;
         // After the deadline the caller may have sent a newer write, which this one must not overwrite.
         if Instant::now() >= deadline {
@@ -240,7 +265,7 @@ impl Node {
                 &admission,
                 items,
                 kind,
-                (claim, until_stored),
+                (room, (claim, until_stored)),
                 unless,
             )
             .map_err(|error| match error {
@@ -276,9 +301,10 @@ impl Node {
         admission: &Arc<Admission>,
         items: Vec<Item>,
         kind: Kind,
-        until_stored: impl Send + 'static,
+        (room, until_stored): (Reservation, impl Send + 'static),
         unless: Unless<'_>,
     ) -> Result<Vec<Arc<Write>>, NotAssigned> {
+        let until_settled = room.until_settled.clone();
         let make = |index: usize, version: Position| {
             let (key, value) = items[index].clone();
             let kind = if value.is_none() { Kind::Delete } else { kind };
@@ -287,7 +313,9 @@ impl Node {
                 version,
                 value,
             };
-            Write::new(lane.clone(), record, kind, admission.clone())
+            let write = Write::new(lane.clone(), record, kind, admission.clone());
+            write.state().room = Some(until_settled.clone());
+            write
         };
         let own = admission.own;
         let submit = |writes: &[Arc<Write>], acknowledged: Option<Position>| {
@@ -298,8 +326,9 @@ impl Node {
             let (node, submitted, queued_in) = (self.clone(), writes.to_vec(), lane.clone());
             // A write that fails while it is queued is still stored, so it stays in flight until then.
             let in_flight = admission.clone();
+            room.mark_used();
             let done = move |result: Result<(), StoreError>| {
-                drop((in_flight, until_stored));
+                drop((in_flight, room, until_stored));
                 match result {
                     Ok(()) => node.committed(&submitted, own),
                     Err(error) => {
@@ -381,6 +410,7 @@ impl Node {
     }
 
     fn settle(&self, write: &Arc<Write>, failed: bool) {
+        write.state().room = None;
         write.lane.settle(write, failed);
         if failed {
             self.lanes.failed().insert(write.lane.slot);

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::check_supported;
-use crate::refused::Cause;
+use crate::{refused::Cause, server::overload::Overload};
 
 /// An import that takes no step for this long has probably ended.
 const IMPORT_STALL: Duration = Duration::from_secs(10);
@@ -18,6 +18,7 @@ const MAX_PARTIAL_TAGS: usize = 4_096;
 pub(crate) struct Notices {
     guard: EpochGuard,
     state: Mutex<State>,
+    pub overload: Overload,
 }
 
 #[derive(Default)]
@@ -39,8 +40,11 @@ fn own_term(view: &NodeView, tag: &[u8]) -> Option<Epoch> {
 
 impl Notices {
     pub fn new(guard: EpochGuard) -> Self {
-        let state = Mutex::default();
-        Self { guard, state }
+        Self {
+            guard,
+            state: Mutex::default(),
+            overload: Overload::default(),
+        }
     }
 
     pub fn services(&self) -> Vec<&'static str> {
@@ -89,6 +93,7 @@ impl Notices {
             parts.push(format!("its services fail: {message}"));
         }
         parts.extend(state.lacking_peer.clone());
+        parts.extend(self.overload.text());
         state
             .partial
             .retain(|tag, (term, _)| own_term(&view, tag) == Some(*term));

@@ -1,17 +1,22 @@
-//! A node that receives more batches than it can write.
+//! A node that receives more than it or its followers can write.
 
-use std::sync::{atomic::Ordering, mpsc};
+use std::{
+    sync::{atomic::Ordering, mpsc},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use futures::future::join_all;
+use tokio::time::Instant;
 use tonic::Request;
 
 use super::cluster::{Cluster, until};
 use crate::{
-    limits::MAX_BATCH_ITEMS,
     pb::{self, kv_server::Kv, write_result::Result as Outcome},
     refused::{Cause, Refused},
-    server::{backpressure::WINDOW, service::KvService},
+    server::{
+        backpressure::WINDOW, node::Settings, overload::Bottleneck, service::KvService,
+        window::MIN_BYTES,
+    },
 };
 
 /// Sends n0 one batch that writes `key` `count` times.
@@ -36,32 +41,90 @@ async fn batch(cluster: &Cluster, key: &[u8], count: usize, timeout_ms: u32) -> 
     results.map(|result| result.result.unwrap()).collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn batches_queue_behind_a_stalled_disk_and_all_succeed() {
-    let cluster = Cluster::start(3, 3).await;
-    let (node, key) = (&cluster.node(0).node, cluster.key_of(&[0, 1, 2], 0));
-    // The first write prepares the slot, so that each later batch starts on its first poll.
-    batch(&cluster, &key, 1, 60_000).await;
+/// Stops a node's disk until the result is dropped.
+fn stall(cluster: &Cluster, node: usize, key: &[u8]) -> mpsc::Sender<()> {
     let (resume, stalled) = mpsc::channel::<()>();
     let stall = Box::new(move |_| stalled.recv().unwrap_or_default());
-    node.store
-        .submit(cluster.slot(&key), Vec::new(), None, stall)
+    let store = &cluster.node(node).node.store;
+    store
+        .submit(cluster.slot(key), Vec::new(), None, stall)
         .unwrap();
+    resume
+}
 
-    let count = WINDOW / MAX_BATCH_ITEMS + 1;
-    let batches = (0..count).map(|_| batch(&cluster, &key, MAX_BATCH_ITEMS, 60_000));
-    let mut batches = Box::pin(tokio::task::unconstrained(join_all(batches)));
-    assert!(futures::poll!(&mut batches).is_pending());
-    until("exactly one window of writes has started", || {
-        node.pending.load(Ordering::Relaxed) == WINDOW
-    })
-    .await;
+/// Has n0 write a value of this size.
+async fn put(cluster: &Cluster, key: &[u8], bytes: usize, timeout: Duration) -> Result<u64, Cause> {
+    let node = &cluster.node(0).node;
+    let (view, deadline) = (node.guard.view(), Instant::now() + timeout);
+    let items = vec![(Bytes::copy_from_slice(key), Some(vec![7; bytes].into()))];
+    let written = node.write(view.place(cluster.slot(key)), view.stamp(), items, deadline);
+    let written = written.await.and_then(|mut results| results.remove(0));
+    written
+        .map(|version| version.seq)
+        .map_err(|refused| refused.cause)
+}
 
-    drop(resume);
-    let outcomes = batches.await.into_iter().flatten();
-    let written = outcomes.filter(|outcome| matches!(outcome, Outcome::Written(_)));
-    assert_eq!(written.count(), count * MAX_BATCH_ITEMS);
-    assert_eq!(node.batch_window.available_permits(), WINDOW);
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_beyond_what_a_stalled_disk_or_quorum_takes_are_refused_without_a_position() {
+    let replicas = Bottleneck::Replicas("n1 and n2".to_owned());
+    for (stalled, bottleneck) in [(&[0][..], Bottleneck::Disk), (&[1, 2], replicas)] {
+        let cluster = Cluster::start(3, 3).await;
+        let (node, key) = (&cluster.node(0).node, cluster.key_of(&[0, 1, 2], 0));
+        let stalls: Vec<_> = stalled
+            .iter()
+            .map(|node| stall(&cluster, *node, &key))
+            .collect();
+        let patient = Duration::from_secs(60);
+        let refused = async {
+            until("the first write", || {
+                node.pending.load(Ordering::Relaxed) == 1
+            })
+            .await;
+            let slot = cluster.slot(&key);
+            until("the bottleneck", || {
+                node.write_bottleneck(slot) == bottleneck
+            })
+            .await;
+            let cause = put(&cluster, &key, 1, Duration::from_millis(100))
+                .await
+                .unwrap_err();
+            drop(stalls);
+            cause
+        };
+        let (first, refused) = tokio::join!(put(&cluster, &key, MIN_BYTES, patient), refused);
+        assert!(
+            matches!(&refused, Cause::Unavailable(text) if text.contains(&bottleneck.cause())),
+            "{refused}"
+        );
+        assert_eq!(
+            (first, put(&cluster, &key, 1, patient).await),
+            (Ok(1), Ok(2))
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_that_lags_takes_bounded_memory_and_still_gets_each_slots_last_write() {
+    let small = |_| Settings {
+        memory_bytes: Some(0),
+        ..Settings::default()
+    };
+    let cluster = Cluster::start_with(3, 3, small).await;
+    let (node, busy) = (&cluster.node(0).node, cluster.key_of(&[0, 1, 2], 0));
+    let mut others = (0..).map(|number: u32| format!("quiet{number}").into_bytes());
+    let is_other = |slot| slot != cluster.slot(&busy) && node.guard.view().owns(slot);
+    let quiet = others.find(|key| is_other(cluster.slot(key))).unwrap();
+    let (stalled, patient) = (stall(&cluster, 2, &busy), Duration::from_secs(60));
+    let limit = node.backpressure.shares.backlog;
+    // The first write stays in the message that the follower is working on.
+    put(&cluster, &busy, 1 << 20, patient).await.unwrap();
+    put(&cluster, &quiet, 10_000, patient).await.unwrap();
+    for _ in 0..(limit >> 20) + 2 {
+        put(&cluster, &busy, 1 << 20, patient).await.unwrap();
+    }
+    assert!(node.peer_queues(&"n2".parse().unwrap()).bytes() < limit);
+    drop(stalled);
+    until("the last write", || cluster.has(2, &quiet, &[7; 10_000])).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
