@@ -6,6 +6,7 @@
 mod backup;
 mod commit;
 mod head;
+mod job_clock;
 mod listing;
 mod locks;
 mod notices;

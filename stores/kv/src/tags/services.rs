@@ -1,12 +1,15 @@
 //! Runs a user's gRPC services and jobs on a node.
 
-use std::{convert::Infallible, fmt, panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible, fmt, panic::AssertUnwindSafe, path::PathBuf, sync::Arc, time::Duration,
+};
 
 use annulus_agent::guard::{EpochGuard, NodeView};
 use annulus_client::{
     Addressee, BoxError, Client,
     grpc::{ForwardLayer, Ownership, SlotRecord, node::AtMostOnce},
 };
+use annulus_daemon::budget::EXHAUSTED;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use tokio::sync::watch;
@@ -20,9 +23,10 @@ use tonic::{
     server::NamedService,
 };
 
-use super::Tags;
+use super::{Tags, job_clock::JobClock, status};
 use crate::{
     pb::{self, replica_client::ReplicaClient},
+    refused::Cause,
     server::{
         node::Node,
         service::{DEFAULT_TIMEOUT, is_sealed},
@@ -38,6 +42,8 @@ const REPORTED_FAILURES: u32 = 2;
 pub struct Services {
     tags: Tags,
     jobs: usize,
+    /// Where the jobs' clocks are saved.
+    dir: PathBuf,
     pub(crate) layer: ForwardLayer,
     pub(crate) served: annulus_agent::Services,
 }
@@ -48,6 +54,7 @@ impl Services {
         node: &Arc<Node>,
         client: Client,
         mut served: annulus_agent::Services,
+        dir: PathBuf,
     ) -> Self {
         served.closed_to_clients =
             vec![pb::kv_server::SERVICE_NAME, pb::export_server::SERVICE_NAME];
@@ -62,6 +69,7 @@ impl Services {
         Self {
             tags: Tags::new(node.clone()),
             jobs: 0,
+            dir,
             layer: ForwardLayer::new(client, name, Arc::new(Slots { guard, changes })),
             served,
         }
@@ -98,11 +106,16 @@ impl Services {
     {
         let node = &self.tags.node;
         let guard = node.guard.clone();
-        self.served.routes.add_service(self.layer.wrap(AtMostOnce {
+        let service = AtMostOnce {
             service,
             calls: node.transactions.calls.clone(),
             slot_of: Arc::new(move |key| guard.view().slot(key)),
-        }));
+        };
+        let guard = node.guard.clone();
+        let refusal =
+            move || status(Cause::Unavailable(EXHAUSTED.to_owned()).at(guard.view().epoch()));
+        let service = node.budget.wrap(service, refusal);
+        self.served.routes.add_service(self.layer.wrap(service));
         self.served.allowed.push(S::NAME);
         self.served.reflected.push(S::NAME);
     }
@@ -121,16 +134,19 @@ impl Services {
 
     /// Runs `job` after each `pause` until the node stops, and logs its error or panic. `annulus check` reports a job whose
     /// last two runs have failed. The job must be safe to repeat, and to end at any `await`.
+    ///
+    /// A pause continues across restarts. The node tells jobs apart by the order in which they are added.
     pub fn every<F>(&mut self, pause: Duration, job: impl Fn(Tags) -> F + Send + 'static)
     where
         F: Future<Output = Result<(), Status>> + Send,
     {
         self.jobs += 1;
         let (tags, number) = (self.tags.background(), self.jobs);
+        let clock = JobClock::new(&self.dir, number, pause);
         self.tags.node.spawn(async move {
             let mut failures: u32 = 0;
+            clock.first_pause(&tags).await;
             loop {
-                tokio::time::sleep(pause).await;
                 let failure = match AssertUnwindSafe(job(tags.clone())).catch_unwind().await {
                     Ok(Ok(())) => None,
                     Ok(Err(status)) => {
@@ -143,6 +159,7 @@ impl Services {
                 failures = failure.as_ref().map_or(0, |_| failures.saturating_add(1));
                 let reported = failure.filter(|_| failures >= REPORTED_FAILURES);
                 tags.node.notices.set_job(number, reported);
+                clock.pause().await;
             }
         });
     }
