@@ -30,6 +30,7 @@ use crate::{
     limits::{MAX_EXPORT_SLOTS, MAX_MESSAGE_BYTES},
     pb::{self, export_client::ExportClient, page_result},
     refused::{Cause, RENUMBERED, Refused, refused_at_gate},
+    tags::PARTLY_IMPORTED,
     wire,
 };
 
@@ -404,6 +405,12 @@ impl Shared {
         let Refused { epoch, cause } = refused.into();
         match &cause {
             Cause::Invalid { name, .. } if name == RENUMBERED => Err(BackupError::Renumbered),
+            // The import may still be running. For a search for any key, the tag is the answer.
+            Cause::Invalid { name, message }
+                if name == PARTLY_IMPORTED && self.reads != Reads::Presence =>
+            {
+                Ok(Attempt::failed(message))
+            }
             Cause::Invalid { .. } if !cause.is_misdirected() => Err(rejected(target, cause)),
             _ => Ok(Attempt::Failed {
                 why: cause.to_string(),

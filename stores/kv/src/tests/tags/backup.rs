@@ -143,18 +143,27 @@ async fn a_partly_imported_tag_refuses_transactions_until_the_import_is_repeated
         .await
         .unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
-    assert!(
-        export(&client)
-            .await
-            .unwrap_err()
-            .to_string()
-            .contains("partly imported")
-    );
+    let impatient = Options {
+        stall_timeout: super::BRIEF,
+        ..Options::default()
+    };
+    let error = backup::export(&client, Vec::new(), impatient, |_| {})
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("partly imported"), "{error}");
     assert!(!backup::is_empty(&client, Options::default()).await.unwrap());
     let notices = &rig.cluster.node(0).node.notices;
     until("the report", || notices.text().is_some()).await;
     assert!(notices.text().unwrap().starts_with("1 tag(s) are partly"));
-    import(&client, &file).await.unwrap();
+    let repeat = async {
+        tokio::time::sleep(super::BRIEF).await;
+        import(&client, &file).await.unwrap();
+    };
+    let (exported, ()) = tokio::join!(export(&client), repeat);
+    assert!(
+        exported.unwrap().len() > 1_500_000,
+        "the export has waited for the tag"
+    );
     assert_eq!(notices.text(), None);
     assert_eq!(ends(&rig).await, [Some("1".into()), Some("1".into())]);
     backup::clear_tag(&client, &rig.tag, Options::default())
