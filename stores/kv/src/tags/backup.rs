@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, num::NonZeroU64, sync::Arc, time::Duration};
 
 use annulus_agent::{guard::Place, simulated};
+use annulus_daemon::budget::{Charge, Connection, current_connection};
 use annulus_ring::Position;
 use bytes::Bytes;
 use futures::{Stream, stream};
@@ -28,6 +29,8 @@ const LISTED_TAGS: usize = 1_024;
 const TAGS_AT_ONCE: usize = 32;
 /// A slot with many plain keys can take long to show its next tag. Empty responses tell the caller that the node lives.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// How often an export that has no memory asks again.
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type Responses = mpsc::Sender<pb::ReadTagsResponse>;
 
@@ -61,11 +64,12 @@ impl Node {
         repeats_after: bool,
     ) -> impl Stream<Item = Result<pb::ReadTagsResponse, Status>> + use<> {
         let (node, (sender, receiver)) = (self.clone(), mpsc::channel(1));
+        let connection = current_connection();
         self.spawn(async move {
             let sent = tokio::select! {
                 biased;
                 () = sender.closed() => return,
-                sent = async { node.send_tags(place?, after, repeats_after, &sender).await } => sent,
+                sent = async { node.send_tags(place?, after, repeats_after, (&sender, connection)).await } => sent,
             };
             let last = pb::ReadTagsResponse {
                 parts: Vec::new(),
@@ -88,7 +92,7 @@ impl Node {
         place: Place,
         mut after: Option<Bytes>,
         repeats_after: bool,
-        responses: &Responses,
+        (responses, connection): (&Responses, Connection),
     ) -> Result<(), Refused> {
         let (caller, mut response, mut bytes) =
             (Caller::default(), pb::ReadTagsResponse::default(), 0);
@@ -98,6 +102,7 @@ impl Node {
             after = tags.get(LISTED_TAGS - 1).cloned();
             tags.splice(..0, repeated.take());
             for tags in tags.chunks(TAGS_AT_ONCE) {
+                let _memory = self.memory_for_parts(connection, tags.len()).await;
                 // Each read ends before a response waits for the caller, so that it holds no admission meanwhile.
                 let reads = tags
                     .iter()
@@ -130,6 +135,15 @@ impl Node {
                 return Ok(());
             }
         }
+    }
+
+    /// An export waits instead of being refused, because it would have to read a large tag again.
+    async fn memory_for_parts(&self, connection: Connection, count: usize) -> Charge {
+        let mut charge = self.budget.charge(connection);
+        while !charge.try_add(count * PART_BYTES) {
+            tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
+        }
+        charge
     }
 
     async fn next_part(&self, txn: Arc<Txn>, from: Bytes) -> Result<pb::TagPart, Refused> {

@@ -2,21 +2,32 @@
 //!
 //! A spill only moves changes that the head already shows, so one that fails needs no cleanup.
 
-use std::sync::Arc;
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
-use annulus_agent::guard::Intent;
+use annulus_agent::guard::{Intent, Place};
 use annulus_ring::Position;
+use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{head::Head, locks::Locked, records, run::Term};
+use super::{
+    Caller, Txn,
+    head::Head,
+    locks::{Entry, Locked},
+    records,
+    run::Term,
+};
 use crate::{
     limits::{MAX_BATCH_ITEMS, MAX_VALUE_BYTES},
     refused::Refused,
     server::{
+        backpressure::Reservation,
         full_peers::Kind,
         node::Node,
         service::DEFAULT_TIMEOUT,
-        write::{Item, Write},
+        write::{Item, Write, cost_of},
     },
 };
 
@@ -24,6 +35,9 @@ use crate::{
 const SPILL_BYTES: usize = 2 << 10;
 /// The same while other transactions wait for the tag, because a spill stalls them for two round trips.
 const BUSY_SPILL_BYTES: usize = 8 << 10;
+/// A small head with a delete is spilled once its tag has been idle for the first time, and at the latest after the second.
+/// The deleted value stays on disk until then.
+const DELETE_DELAY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// A head that has its position.
 #[derive(Clone)]
@@ -45,12 +59,13 @@ impl Written {
 }
 
 impl Node {
-    /// Gives `head` its position, so that the next transaction builds on it. After an error, nothing was written.
+    /// Gives `head` its position, so that the next transaction builds on it. After an error, nothing was written. Without
+    /// `room`, it does not wait for any.
     pub(super) async fn write_head(
         self: &Arc<Self>,
         locked: &mut Locked,
         term: Term,
-        head: Arc<Head>,
+        (head, room): (Arc<Head>, Option<Reservation>),
         kind: Kind,
         deadline: Instant,
     ) -> Result<Written, Refused> {
@@ -58,7 +73,8 @@ impl Node {
         let items = vec![(records::head_key(&locked.entry.tag), head.encode())];
         // The entry keeps this head in memory until the store shows it, even if the caller leaves.
         let until_stored = locked.entry.clone();
-        let started = self.start_writes(admission, items, kind, deadline, until_stored);
+        let room = room.unwrap_or_else(|| self.reserve_now(term.place.slot, cost_of(&items)));
+        let started = self.start_writes(admission, items, kind, deadline, (room, until_stored));
         let write = started.await?.pop().expect("one write for one item");
         let written = Written { term, head, write };
         *locked.latest = Some(written.clone());
@@ -79,7 +95,7 @@ impl Node {
             head.changes
                 .retain(|key, value| before.changes.get(key) != Some(value));
             let written = self
-                .write_head(locked, term, before, kind, deadline)
+                .write_head(locked, term, (before, None), kind, deadline)
                 .await?;
             self.spill(locked, &written)
                 .await
@@ -88,22 +104,61 @@ impl Node {
         Ok(Arc::new(head))
     }
 
-    /// Spills a head that is large or holds a delete in the background, and keeps the lock until then.
-    pub(super) fn spill_or_unlock(self: &Arc<Self>, mut locked: Locked, written: &Written) {
+    /// Spills a large head in the background, and keeps the lock until then.
+    pub(super) fn spill_or_unlock(self: &Arc<Self>, locked: Locked, written: &Written) {
         let limit = if locked.is_wanted() {
             BUSY_SPILL_BYTES
         } else {
             SPILL_BYTES
         };
-        if written.head.size() <= limit && !written.head.has_delete() {
+        if written.head.size() > limit {
+            self.spawn(self.clone().spill_latest(locked));
+        } else if written.head.has_delete() && !locked.entry.awaits_spill.swap(true, Relaxed) {
+            let (node, entry, write) = (self.clone(), locked.entry.clone(), written.write.clone());
+            self.spawn(node.spill_when_idle(entry, write));
+        }
+    }
+
+    /// A spill after each delete would stall a busy tag for two round trips.
+    async fn spill_when_idle(self: Arc<Self>, entry: Arc<Entry>, mut seen: Arc<Write>) {
+        let give_up = Instant::now() + DELETE_DELAY.1;
+        loop {
+            drop(self.acknowledged(&seen, give_up).await);
+            tokio::time::sleep(DELETE_DELAY.0).await;
+            let locked = entry.clone().lock().await;
+            let latest = locked.latest.clone().expect("a head was written");
+            if !Arc::ptr_eq(&latest.write, &seen) && Instant::now() < give_up {
+                seen = latest.write;
+                continue;
+            }
+            entry.awaits_spill.store(false, Relaxed);
+            if latest.head.has_delete() {
+                self.spill_latest(locked).await;
+            }
             return;
         }
-        let (node, written) = (self.clone(), written.clone());
-        self.spawn(async move {
-            if let Err(refused) = node.spill(&mut locked, &written).await {
-                tracing::debug!(%refused, slot = %written.term.place.slot, "a head stays until its next commit");
-            }
-        });
+    }
+
+    /// Has the deletes of a stored head spilled, if a restart or a handover has kept its writer from that.
+    pub(super) fn resume_spill(self: &Arc<Self>, place: Place, tag: &[u8]) {
+        let (node, tag) = (self.clone(), Bytes::copy_from_slice(tag));
+        let write_again = |txn: &mut Txn| {
+            txn.kind = txn.head.has_delete().then_some(Kind::Delete);
+            Ok(())
+        };
+        // An overloaded node leaves it to a later read.
+        let caller = Caller {
+            wait_limit: Some(DELETE_DELAY.1),
+            ..Caller::default()
+        };
+        self.spawn(async move { drop(node.write_tag((place, &tag), caller, write_again).await) });
+    }
+
+    async fn spill_latest(self: Arc<Self>, mut locked: Locked) {
+        let written = locked.latest.clone().expect("a head was written");
+        if let Err(refused) = self.spill(&mut locked, &written).await {
+            tracing::debug!(%refused, slot = %written.term.place.slot, "a head stays until its next commit");
+        }
     }
 
     /// `written` must be the tag's latest head. A full disk admits its rows if it has admitted the head.
@@ -124,7 +179,9 @@ impl Node {
         let rows: Vec<Item> = rows.collect();
         for rows in rows.chunks(MAX_BATCH_ITEMS) {
             let (admission, deadline) = (self.admit_in(*term, Intent::Write).await?, deadline());
-            let rows = self.start_writes(admission, rows.to_vec(), write.kind, deadline, ());
+            let room = self.reserve_now(term.place.slot, cost_of(rows));
+            let rows =
+                self.start_writes(admission, rows.to_vec(), write.kind, deadline, (room, ()));
             // Otherwise the head's deletion could outlive a row.
             for row in rows.await? {
                 self.acknowledged(&row, deadline).await?;
@@ -134,7 +191,7 @@ impl Node {
             import: head.import,
             ..Head::default()
         });
-        self.write_head(locked, *term, empty, write.kind, deadline())
+        self.write_head(locked, *term, (empty, None), write.kind, deadline())
             .await?;
         self.metrics.spills.inc();
         Ok(())

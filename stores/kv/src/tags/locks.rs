@@ -2,7 +2,7 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::AtomicBool},
 };
 
 use bytes::Bytes;
@@ -16,10 +16,12 @@ type Table = Mutex<HashMap<Bytes, Weak<Entry>>>;
 #[derive(Default)]
 pub(crate) struct Locks(Arc<Table>);
 
-/// Exists while a transaction holds or awaits the lock, or a head is on its way to the local disk.
+/// Exists while a transaction holds or awaits the lock, or a head is on its way to the local disk or awaits its spill.
 pub(super) struct Entry {
     pub tag: Bytes,
     latest: Arc<tokio::sync::Mutex<Option<Written>>>,
+    /// Whether a task waits to spill the head's deletes.
+    pub awaits_spill: AtomicBool,
     table: Arc<Table>,
 }
 
@@ -33,9 +35,11 @@ pub(super) struct Locked {
 impl Locks {
     /// Waits for the tag's lock, in the order of arrival.
     pub(super) async fn lock(&self, tag: &Bytes) -> Locked {
-        let entry = self.entry(tag);
-        let latest = entry.latest.clone().lock_owned().await;
-        Locked { latest, entry }
+        self.entry(tag).lock().await
+    }
+
+    pub(super) fn is_in_use(&self, tag: &[u8]) -> bool {
+        self.0.lock().contains_key(tag)
     }
 
     fn entry(&self, tag: &Bytes) -> Arc<Entry> {
@@ -47,10 +51,21 @@ impl Locks {
             // The tag may share the buffer of a large request.
             tag: Bytes::copy_from_slice(tag),
             latest: Arc::default(),
+            awaits_spill: AtomicBool::new(false),
             table: self.0.clone(),
         });
         table.insert(entry.tag.clone(), Arc::downgrade(&entry));
         entry
+    }
+}
+
+impl Entry {
+    pub async fn lock(self: Arc<Self>) -> Locked {
+        let latest = self.latest.clone().lock_owned().await;
+        Locked {
+            latest,
+            entry: self,
+        }
     }
 }
 

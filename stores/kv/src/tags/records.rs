@@ -5,12 +5,18 @@
 //!   PREFIX {tag} 1 key    a row
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
 
-use annulus_agent::store::{KeyHash, Record, StoreError};
+use annulus_agent::store::{KeyHash, Record};
 use bytes::Bytes;
 
-use crate::{limits::LimitError, store::SlotSnapshot};
+use crate::{limits::LimitError, refused::Cause, store::SlotSnapshot};
 
 /// Random, so that no key of an earlier release starts with it. It has no brace, because a key's hash tag starts at
 /// its first one.
@@ -56,14 +62,36 @@ pub(super) struct Records {
     /// A replica that was converted from format 1 without a saved view has another order, until it is copied or split.
     /// Its tags are scattered, so each listing reads the whole replica.
     pub ring_order: KeyHash,
+    /// Set once the caller has left, or its deadline has passed. Every read then fails.
+    pub is_abandoned: Arc<AtomicBool>,
 }
 
 impl Records {
-    pub fn head(&self, tag: &[u8]) -> Result<Option<Record>, StoreError> {
-        self.snapshot.get(&head_key(tag))
+    pub fn check_wanted(&self) -> Result<(), Cause> {
+        match self.is_abandoned.load(Relaxed) {
+            true => Err(Cause::Unavailable("the caller has left".to_owned())),
+            false => Ok(()),
+        }
     }
 
-    pub fn row(&self, tag: &[u8], key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+    /// As [`SlotSnapshot::visit`], until the caller leaves.
+    fn scan(
+        &self,
+        from: Option<&[u8]>,
+        prefix: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], Option<&[u8]>) -> bool,
+    ) -> Result<(), Cause> {
+        self.snapshot.visit(from, prefix, |key, value| {
+            !self.is_abandoned.load(Relaxed) && visit(key, value)
+        })?;
+        self.check_wanted()
+    }
+
+    pub fn head(&self, tag: &[u8]) -> Result<Option<Record>, Cause> {
+        Ok(self.snapshot.get(&head_key(tag))?)
+    }
+
+    pub fn row(&self, tag: &[u8], key: &[u8]) -> Result<Option<Bytes>, Cause> {
         let record = self.snapshot.get(&row_key(tag, key))?;
         Ok(record.and_then(|record| record.value))
     }
@@ -75,16 +103,16 @@ impl Records {
         prefix: &[u8],
         from: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> bool,
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), Cause> {
         let (start, from) = (row_key(tag, prefix), row_key(tag, from));
         let skipped = start.len() - prefix.len();
         if self.snapshot.order() == self.ring_order {
-            return self.snapshot.visit(Some(&from), |key, value| {
-                key.starts_with(&start) && value.is_none_or(|value| visit(&key[skipped..], value))
+            return self.scan(Some(&from), Some(&start), |key, value| {
+                value.is_none_or(|value| visit(&key[skipped..], value))
             });
         }
         let mut rows = BTreeMap::new();
-        self.snapshot.visit(None, |key, value| {
+        self.scan(None, None, |key, value| {
             let value = value.filter(|_| key.starts_with(&start) && *key >= *from);
             rows.extend(value.map(|value| (key[skipped..].to_vec(), value.to_vec())));
             true
@@ -94,7 +122,7 @@ impl Records {
     }
 
     /// Up to `limit` tags that follow `after`, in an order that all replicas share.
-    pub fn tags(&self, after: Option<&[u8]>, limit: usize) -> Result<Vec<Bytes>, StoreError> {
+    pub fn tags(&self, after: Option<&[u8]>, limit: usize) -> Result<Vec<Bytes>, Cause> {
         if self.snapshot.order() != self.ring_order {
             return self.scattered_tags(after, limit);
         }
@@ -102,7 +130,7 @@ impl Records {
         while tags.len() < limit {
             let last = tags.last().map(|tag| &tag[..]).or(after);
             let (from, mut next) = (last.map(|tag| record_key(tag, END, b"")), None);
-            self.snapshot.visit(from.as_deref(), |key, value| {
+            self.scan(from.as_deref(), None, |key, value| {
                 next = value.and(tag_of(key)).map(Bytes::copy_from_slice);
                 next.is_none()
             })?;
@@ -112,10 +140,10 @@ impl Records {
         Ok(tags)
     }
 
-    fn scattered_tags(&self, after: Option<&[u8]>, limit: usize) -> Result<Vec<Bytes>, StoreError> {
+    fn scattered_tags(&self, after: Option<&[u8]>, limit: usize) -> Result<Vec<Bytes>, Cause> {
         let place = |tag: &[u8]| (self.ring_order.hash(tag), head_key(tag));
         let (after, mut places) = (after.map(place), BTreeSet::new());
-        self.snapshot.visit(None, |key, value| {
+        self.scan(None, None, |key, value| {
             let found = value.and(tag_of(key)).map(place);
             places.extend(found.filter(|found| Some(found) > after.as_ref()));
             true

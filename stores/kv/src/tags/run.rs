@@ -6,7 +6,10 @@
 use std::{
     num::NonZeroUsize,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -16,17 +19,33 @@ use annulus_agent::{
     store::KeyHash,
 };
 use annulus_client::grpc::node::{Calls, Origin};
-use annulus_daemon::capacity::{Capacity, Room};
+use annulus_daemon::{
+    budget::current_connection,
+    capacity::{Capacity, Room},
+};
 use annulus_ring::{Epoch, FeatureLevel, Generation, Position};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{Txn, commit::Written, head::Head, locks::Locks, records::Records};
+use super::{
+    Txn,
+    commit::Written,
+    head::Head,
+    locks::{Locked, Locks},
+    records::Records,
+};
 use crate::{
     limits,
     refused::{Cause, Refused},
-    server::{full_peers::Kind, node::Node, service::DEFAULT_TIMEOUT},
+    server::{
+        backpressure::{Reservation, cost},
+        full_peers::Kind,
+        node::Node,
+        overload::Bottleneck,
+        service::DEFAULT_TIMEOUT,
+    },
 };
 
 /// Nodes of lower levels would let plain writes change a tag's records, and would tear tags in an export.
@@ -68,7 +87,7 @@ pub(crate) struct Caller<'a> {
     pub stamp: Option<Stamp>,
     /// Without one, each wait for other replicas has a timeout of its own.
     pub deadline: Option<Instant>,
-    /// How long the closure may wait for its turn.
+    /// How long the closure may wait for its turn. Without a limit, no overload refuses the transaction.
     pub wait_limit: Option<Duration>,
     /// Set for a user's handler or job.
     pub origin: Option<&'a Origin>,
@@ -177,20 +196,21 @@ impl Node {
         work: impl FnOnce(&mut Txn) -> Result<T, Status> + Send + 'static,
     ) -> Outcome<T> {
         let state = &self.transactions;
-        let turn = state.writes.enter(state.locks.lock(tag), caller.wait_limit);
-        let (mut locked, room) = turn.await.ok_or_else(|| self.overloaded())?;
+        let (mut locked, room) = self.turn_to_write((place, tag), caller).await?;
         let term = self.begin(place, caller, Intent::Write).await?;
         let latest = locked.latest.clone().filter(|latest| latest.term == term);
         let known = latest.as_ref().map(Written::seen);
         let Ran { txn, seen, result } = self.run(term, tag, known, caller, room, work).await?;
-        let (deadline, changed) = (caller.deadline(), txn.kind.filter(|_| result.is_ok()));
-        let head = txn.into_head();
+        let changed = txn.kind.filter(|_| result.is_ok());
+        let (head, _memory) = txn.into_head();
         if let Some(kind) = changed {
+            let room = self.room_for_head((place, tag), &head, caller).await?;
+            let deadline = caller.deadline();
             let head = self
                 .fit(&mut locked, term, head, seen.0, kind, deadline)
                 .await?;
             let written = self
-                .write_head(&mut locked, term, head, kind, deadline)
+                .write_head(&mut locked, term, (head, Some(room)), kind, deadline)
                 .await?;
             if let Some(origin) = caller.origin {
                 state.calls.count_write(place.slot, origin);
@@ -199,7 +219,7 @@ impl Node {
             self.acknowledged(&written.write, deadline).await?;
             return Ok(result);
         }
-        let (head, version) = seen;
+        let ((head, version), deadline) = (seen, caller.deadline());
         let has_failed = latest
             .as_ref()
             .is_some_and(|latest| latest.write.has_failed());
@@ -207,7 +227,7 @@ impl Node {
         let must_write = |head| has_failed || self.store.may_be_revived(head, term.number);
         if version.is_some_and(must_write) {
             let written = self
-                .write_head(&mut locked, term, head, Kind::Delete, deadline)
+                .write_head(&mut locked, term, (head, None), Kind::Delete, deadline)
                 .await?;
             drop(locked);
             self.acknowledged(&written.write, deadline)
@@ -238,7 +258,10 @@ impl Node {
         let ran = self
             .run(term, tag, None, caller, room, move |txn| work(txn))
             .await?;
-        let (_, version) = ran.seen;
+        let (head, version) = ran.seen;
+        if head.has_delete() && !self.transactions.locks.is_in_use(tag) {
+            self.resume_spill(place, tag);
+        }
         if version.is_some_and(|head| self.store.may_be_revived(head, term.number)) {
             // Every head of this term includes the one that the closure saw.
             let caller = Caller {
@@ -263,26 +286,75 @@ impl Node {
     ) -> Result<Vec<Bytes>, Refused> {
         let room = self.room_to_read(caller).await?;
         let term = self.begin(place, caller, Intent::ReadExact).await?;
-        let list = move |records: Records| Ok(records.tags(after.as_deref(), limit)?);
-        let tags = self.on_snapshot(term, room, list).await?;
+        let list = move |records: Records| records.tags(after.as_deref(), limit);
+        let tags = self.on_snapshot(term, (room, caller), list).await?;
         self.confirm_term(term, None, caller.deadline()).await?;
         Ok(tags)
     }
 
     async fn room_to_read(&self, caller: Caller<'_>) -> Result<Room, Refused> {
-        let turn = self
-            .transactions
-            .reads
-            .enter(async {}, caller.wait_limit)
-            .await;
-        Ok(turn.ok_or_else(|| self.overloaded())?.1)
+        let reads = &self.transactions.reads;
+        let turn = reads.enter(async {}, caller.wait_limit).await;
+        Ok(turn.ok_or_else(|| self.no_turn(bottleneck(reads)))?.1)
     }
 
-    fn overloaded(&self) -> Refused {
+    async fn turn_to_write(
+        &self,
+        (place, tag): (Place, &Bytes),
+        caller: Caller<'_>,
+    ) -> Result<(Locked, Room), Refused> {
+        if caller.wait_limit.is_some() {
+            self.check_room(place.slot, caller.deadline()).await?;
+        }
+        let (Transactions { locks, writes, .. }, mut is_locked) = (&self.transactions, false);
+        let lock = async {
+            let locked = locks.lock(tag).await;
+            is_locked = true;
+            locked
+        };
+        let turn = writes.enter(lock, caller.wait_limit).await;
+        turn.ok_or_else(|| {
+            // A tag's lock is also held while its head waits for the disk.
+            self.no_turn(if self.are_writes_busy(place.slot) {
+                self.write_bottleneck(place.slot)
+            } else if is_locked || writes.is_full() {
+                bottleneck(writes)
+            } else {
+                Bottleneck::Tag
+            })
+        })
+    }
+
+    fn no_turn(&self, bottleneck: Bottleneck) -> Refused {
         self.metrics.overloaded.inc();
-        let text =
-            "the node or the tag is overloaded, and the transaction did not run; retry shortly";
-        Cause::Unavailable(text.to_owned()).at(self.epoch())
+        self.overloaded(bottleneck)
+    }
+
+    async fn room_for_head(
+        &self,
+        (place, tag): (Place, &Bytes),
+        head: &Head,
+        caller: Caller<'_>,
+    ) -> Result<Reservation, Refused> {
+        let deadline = caller.wait_limit.map(|_| caller.deadline());
+        let cost = cost(tag, None) + head.size();
+        self.until_deadline(caller, self.reserve(place.slot, cost, deadline))
+            .await?
+    }
+
+    /// Ends a step that has no effect when the caller's deadline passes.
+    async fn until_deadline<T>(
+        &self,
+        caller: Caller<'_>,
+        step: impl Future<Output = T>,
+    ) -> Result<T, Refused> {
+        let Some(deadline) = caller.deadline else {
+            return Ok(step.await);
+        };
+        self.wait(deadline, step).await.map_err(|late| {
+            let text = format!("the transaction did not finish {late}, and wrote nothing");
+            Cause::Unavailable(text).at(self.epoch())
+        })
     }
 
     /// Checks that this node serves the slot, and returns its term.
@@ -342,6 +414,9 @@ impl Node {
         work: impl FnOnce(&mut Txn) -> Result<T, Status> + Send + 'static,
     ) -> Result<Ran<T>, Refused> {
         let (tag, imports, notices) = (tag.clone(), caller.imports, self.notices.clone());
+        let charge = caller
+            .wait_limit
+            .map(|_| self.budget.charge(current_connection()));
         let run = move |records: Records| {
             let seen = known.map_or_else(|| stored_head(&records, &tag), Ok)?;
             if seen.0.import.is_none() {
@@ -363,6 +438,7 @@ impl Node {
                 head_version: seen.1,
                 kind: None,
                 changed_bytes: 0,
+                memory: charge.map(|charge| Mutex::new((0, charge))),
                 failure: OnceLock::new(),
             };
             let result = catch_unwind(AssertUnwindSafe(|| work(&mut txn))).unwrap_or_else(|_| {
@@ -374,19 +450,20 @@ impl Node {
                 .take()
                 .map_or(Ok(Ran { txn, seen, result }), Err)
         };
-        self.on_snapshot(term, room, run).await
+        self.on_snapshot(term, (room, caller), run).await
     }
 
-    /// Runs `read` on a blocking thread, with a snapshot from `term`.
+    /// Runs `read` on a blocking thread, with a snapshot from `term`. Its reads fail once this call has ended without it.
     async fn on_snapshot<T: Send + 'static>(
         self: &Arc<Self>,
         term: Term,
-        room: Room,
+        (room, caller): (Room, Caller<'_>),
         read: impl FnOnce(Records) -> Result<T, Cause> + Send + 'static,
     ) -> Result<T, Refused> {
-        let node = self.clone();
+        let (node, is_abandoned) = (self.clone(), Arc::<AtomicBool>::default());
+        let mut waiting = Waiting(Some(is_abandoned.clone()));
         let read = simulated::spawn_blocking(move || {
-            let (_room, snapshot) = (room, node.store.snapshot(term.place.slot));
+            let snapshot = node.store.snapshot(term.place.slot);
             // A follower can hold the deletion of a head without its rows, which no closure may see.
             let view = node.guard.view();
             term.check(&view)?;
@@ -395,11 +472,38 @@ impl Node {
                 ring_order: (view.lookup.as_ref())
                     .map(|map| KeyHash::of(&map.snapshot().layout))
                     .unwrap_or_default(),
+                is_abandoned,
             };
-            read(records).map_err(|cause| cause.at(view.epoch()))
+            let read = || records.check_wanted().and_then(|()| read(records));
+            let result = match simulated::is_simulated() {
+                true => read(),
+                false => room.measure(read),
+            };
+            result.map_err(|cause| cause.at(view.epoch()))
         });
-        read.await
-            .map_err(|error| Cause::Unavailable(error.to_string()).at(self.epoch()))?
+        let read = self.until_deadline(caller, read).await?;
+        // An export goes on reading the snapshot.
+        waiting.0 = None;
+        read.map_err(|error| Cause::Unavailable(error.to_string()).at(self.epoch()))?
+    }
+}
+
+/// Sets [`Records::is_abandoned`] when it is dropped.
+struct Waiting(Option<Arc<AtomicBool>>);
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        if let Some(is_abandoned) = &self.0 {
+            is_abandoned.store(true, Relaxed);
+        }
+    }
+}
+
+/// Why closures wait for their turn.
+fn bottleneck(capacity: &Capacity) -> Bottleneck {
+    match capacity.is_short_of_cpu() {
+        true => Bottleneck::Cpu,
+        false => Bottleneck::Closures,
     }
 }
 
@@ -412,8 +516,8 @@ fn stored_head(records: &Records, tag: &[u8]) -> Result<(Arc<Head>, Option<Posit
 }
 
 impl Txn {
-    /// Releases the snapshot.
-    fn into_head(self) -> Head {
-        self.head
+    /// Releases the snapshot. Keep the second part as long as the closure's result.
+    fn into_head(self) -> (Head, impl Send + use<>) {
+        (self.head, self.memory)
     }
 }

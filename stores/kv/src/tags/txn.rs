@@ -2,7 +2,9 @@
 
 use std::{fmt, ops::Bound, sync::OnceLock};
 
+use annulus_daemon::budget::{Charge, EXHAUSTED};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tonic::Status;
 
 use super::{head::Head, records::Records};
@@ -11,6 +13,9 @@ use crate::{
     refused::Cause,
     server::full_peers::Kind,
 };
+
+/// A transaction's reads are charged in steps of this size, and its first step is free.
+const CHARGE_STEP: usize = 64 << 10;
 
 /// A key and its value.
 pub type Entry = (Bytes, Bytes);
@@ -28,6 +33,8 @@ pub struct Txn {
     /// `None` until it changes something.
     pub(super) kind: Option<Kind>,
     pub(super) changed_bytes: usize,
+    /// The bytes that it has read, and their charge to its caller's connection. `None` if it must not be refused.
+    pub(super) memory: Option<Mutex<(usize, Charge)>>,
     pub(super) failure: OnceLock<Cause>,
 }
 
@@ -41,13 +48,32 @@ impl Txn {
     /// The value of `key`.
     ///
     /// # Errors
-    /// The key is empty or too long, or the node cannot read its disk.
+    /// The key is empty or too long, the caller has left, or the node is overloaded or cannot read its disk.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, Status> {
         let key = key.as_ref();
         limits::check_txn_key(key).map_err(|error| self.fail(error))?;
-        match self.head.changes.get(key) {
-            Some(value) => Ok(value.clone()),
-            None => (self.records.row(&self.tag, key)).map_err(|error| self.fail(error)),
+        self.records
+            .check_wanted()
+            .map_err(|error| self.fail(error))?;
+        let value = match self.head.changes.get(key) {
+            Some(value) => value.clone(),
+            None => (self.records.row(&self.tag, key)).map_err(|error| self.fail(error))?,
+        };
+        self.count_read(limits::counted_bytes(key, value.as_deref()))?;
+        Ok(value)
+    }
+
+    /// Fails if the node has no memory for the result. A closure that reads page by page is charged for one page.
+    fn count_read(&self, bytes: usize) -> Result<(), Status> {
+        let Some(memory) = &self.memory else {
+            return Ok(());
+        };
+        let (read, charge) = &mut *memory.lock();
+        *read = (*read + bytes).min(MAX_READ_BYTES);
+        let uncharged = read.saturating_sub(charge.bytes());
+        match uncharged < CHARGE_STEP || charge.try_add(uncharged) {
+            true => Ok(()),
+            false => Err(self.fail(Cause::Unavailable(EXHAUSTED.to_owned()))),
         }
     }
 
@@ -62,14 +88,16 @@ impl Txn {
         from: impl AsRef<[u8]>,
         limit: usize,
     ) -> Result<Vec<Entry>, Status> {
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let (mut entries, mut bytes, mut counted) = (Vec::new(), 0, Ok(()));
         if limit > 0 {
             self.visit(prefix.as_ref(), from.as_ref(), |key, value| {
-                bytes += limits::counted_bytes(key, Some(value));
+                let size = limits::counted_bytes(key, Some(value));
+                (bytes, counted) = (bytes + size, self.count_read(size));
                 entries.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-                entries.len() < limit && bytes <= MAX_READ_BYTES
+                entries.len() < limit && bytes <= MAX_READ_BYTES && counted.is_ok()
             })?;
         }
+        counted?;
         match bytes <= MAX_READ_BYTES {
             true => Ok(entries),
             false => Err(self.fail(LimitError::ReadTooLarge)),

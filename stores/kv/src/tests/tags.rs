@@ -2,6 +2,7 @@
 
 mod api;
 mod backup;
+mod load;
 mod rules;
 
 use std::time::Duration;
@@ -94,6 +95,7 @@ impl Rig {
                 .cause
             {
                 Cause::Unavailable(text) if text.contains("before the write started") => {}
+                Cause::Unavailable(text) if text.contains("did not finish") => {}
                 cause => return cause,
             }
         }

@@ -6,7 +6,7 @@ use annulus_ring::Slot;
 use bytes::Bytes;
 use tonic::{Code, Status};
 
-use super::{BRIEF, Cluster, Rig, put, put_rows, until};
+use super::{BRIEF, Cluster, PADDING, Rig, put, put_rows, until};
 use crate::{
     BatchItem, Txn, TxnRequest, WriteOptions,
     limits::{CHANGE_OVERHEAD, MAX_TAG_BYTES, MAX_TXN_BYTES, MAX_TXN_KEY_BYTES},
@@ -29,6 +29,10 @@ async fn a_tag_behaves_like_an_ordered_map_in_either_order_of_rows() {
             model = rig
                 .write(0, move |txn| random_steps(txn, model, seed))
                 .await;
+            if seed % 5 == 0 {
+                rig.write(0, |txn| txn.put("padding", PADDING)).await;
+                rig.write(0, |txn| txn.delete("padding")).await;
+            }
         }
         assert!(rig.cluster.node(0).node.metrics.spills.get() > 20);
     }
@@ -295,7 +299,13 @@ async fn a_node_lists_each_of_its_tags_once_and_in_the_same_order_on_every_repli
 async fn a_job_is_reported_from_its_second_failure_until_it_succeeds() {
     let rig = Rig::start().await;
     let (node, client) = (&rig.cluster.node(0).node, rig.cluster.client().await);
-    let mut services = crate::Services::new(node, client.ring().clone(), Default::default());
+    let dir = tempfile::tempdir().unwrap();
+    let mut services = crate::Services::new(
+        node,
+        client.ring().clone(),
+        Default::default(),
+        dir.path().into(),
+    );
     let (runs, mut begun) = tokio::sync::mpsc::unbounded_channel();
     services.every(Default::default(), move |_| {
         let (end, ended) = tokio::sync::oneshot::channel();
