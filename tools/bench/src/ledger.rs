@@ -3,6 +3,9 @@
 
 mod annulus;
 mod etcd;
+mod overload;
+mod queue;
+mod ring;
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -207,6 +210,12 @@ pub fn measure(report: &mut Report, quick: bool) {
                 Goal::AtMost(1.5),
                 note,
             );
+        }
+        if report.wants("queue") {
+            queue::measure(report, &annulus.cluster, quick).await;
+        }
+        if report.wants("overload") {
+            overload::measure(report, &annulus.cluster, quick).await;
         }
         if report.wants("failover") {
             let goal = Goal::AtMost(DOWN_TIME.as_secs_f64() + 2.0);

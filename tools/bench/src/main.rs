@@ -44,7 +44,7 @@ const USAGE: &str =
   compile plan bytes tokens; of watch and watch-tls: '2 KB to 1000', '250 KB to 10000' and the like;
   of fleet: six 120 1000 pause (1000 needs `ulimit -n 4096`);
   of commit: latency throughput killed frozen; of cutover: hash single wide; of shard: layer move overload;
-  of scale: epoch growth agents rings; of ledger: latency spread hot put get large failover;
+  of scale: epoch growth agents rings; of ledger: latency spread hot put get large queue overload failover;
   of storage: start double writes memory join growth resume scans lifecycle, sizes in MB, and the
   duration of a slow scan, such as 60s (scans needs strace)
   ANNULUS_BIN names the binary to measure; ANNULUS_BASELINE names one for fleet, storage and scale to compare with";

@@ -20,7 +20,7 @@ use crate::moving;
 const RING: &str = "ledger";
 
 pub struct Annulus {
-    cluster: Cluster,
+    pub cluster: Cluster,
     ledger: Ledger,
     kv: KvClient,
 }
