@@ -137,19 +137,19 @@ async fn a_renumbering_fails_an_export_even_if_only_the_nodes_know_of_it() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn an_export_fails_rather_than_show_an_unacknowledged_put_or_delete() {
-    // The replicas confirm ownership, but store nothing.
-    let cluster = Cluster::start_with(3, 3, |_| Settings {
-        replicate_delay: Duration::from_secs(3_600),
-        ..Settings::default()
-    })
-    .await;
-    let hasty = cluster.client_with(Duration::from_millis(300)).await;
-    let key = cluster.key_of(&[0, 1, 2], 0);
-    let options = Options {
-        stall_timeout: Duration::from_secs(1),
-        ..Options::default()
-    };
     for value in [Some(Bytes::from("v")), None] {
+        // The replicas confirm ownership, but store nothing.
+        let cluster = Cluster::start_with(3, 3, |_| Settings {
+            replicate_delay: Duration::from_secs(3_600),
+            ..Settings::default()
+        })
+        .await;
+        let hasty = cluster.client_with(Duration::from_millis(300)).await;
+        let key = cluster.key_of(&[0, 1, 2], 0);
+        let options = Options {
+            stall_timeout: Duration::from_secs(1),
+            ..Options::default()
+        };
         cluster.write_unacknowledged(&hasty, &key, value).await;
         let exported = backup::export(&hasty, Vec::new(), options, |_| {}).await;
         assert!(
