@@ -155,14 +155,18 @@ async fn a_partly_imported_tag_refuses_transactions_until_the_import_is_repeated
     let notices = &rig.cluster.node(0).node.notices;
     until("the report", || notices.text().is_some()).await;
     assert!(notices.text().unwrap().starts_with("1 tag(s) are partly"));
+    let waited = matches!(error, BackupError::Unreadable { .. });
+    assert!(waited, "{error}");
+    let confirmations = &rig.cluster.node(0).node.metrics.confirm_rounds;
+    let before = confirmations.get();
     let repeat = async {
-        tokio::time::sleep(super::BRIEF).await;
+        until("the export's first read", || confirmations.get() > before).await;
         import(&client, &file).await.unwrap();
     };
     let (exported, ()) = tokio::join!(export(&client), repeat);
     assert!(
         exported.unwrap().len() > 1_500_000,
-        "the export has waited for the tag"
+        "the export has the whole tag"
     );
     assert_eq!(notices.text(), None);
     assert_eq!(ends(&rig).await, [Some("1".into()), Some("1".into())]);
